@@ -136,7 +136,7 @@ class FtrainWriter(StorageWriter):
         self._step = _step(checkpoint_id, self._step)
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
-        """Refuse what can't be done: ``UsageError``."""
+        """Raise UsageError if the step is unknown, or DCP saves without collectives."""
         if not kwargs.get("use_collectives", True):
             raise UsageError(
                 "FtrainWriter publishes a checkpoint of all ranks: save with use_collectives=True"
@@ -145,7 +145,7 @@ class FtrainWriter(StorageWriter):
             raise UsageError("say which step is saved: checkpoint_id=str(step)")
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
-        """Nothing to add."""
+        """Return the plan unchanged."""
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
@@ -220,7 +220,7 @@ class FtrainWriter(StorageWriter):
         self._publisher.publish(order.fence, version, order.world_size, contents)
 
     def _mark_if_unsound(self, version: VersionId, values: NonFinite) -> None:
-        """Compare with the newest sound checkpoint, so that masks are no reason for a mark."""
+        """Mark a checkpoint with NaN or inf that the last sound one lacks, so not for masks."""
         for sound in self._store.versions() if values.names else ():
             try:
                 with self._store.opened(sound) as files:
@@ -246,7 +246,7 @@ class FtrainWriter(StorageWriter):
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
-        """Whether it is a step."""
+        """Whether ``checkpoint_id`` is a step number."""
         return os.fspath(checkpoint_id).isdecimal()
 
     def storage_meta(self) -> StorageMeta | None:
@@ -372,12 +372,12 @@ class FtrainReader(StorageReader):
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
-        """Whether it is a step."""
+        """Whether ``checkpoint_id`` is a step number."""
         return os.fspath(checkpoint_id).isdecimal()
 
 
 def _outline(files: LazyFiles) -> WholeVersion:
-    """As few files as name every tensor and value; ``CorruptionError`` if one can't be read."""
+    """The fewest files that name every tensor and value; CorruptionError if one is unreadable."""
 
     def of(ranks: list[int]) -> WholeVersion:
         return WholeVersion(all_readable([files.get(rank) for rank in ranks]))
@@ -431,7 +431,7 @@ def _bytes(planner: SavePlanner, item: WriteItem) -> memoryview:
 
 
 def _values(plan: SavePlan, planner: SavePlanner) -> dict[str, Any]:
-    """What of the plan is no tensor, as it is: planners themselves would pickle it."""
+    """The plan's non-tensor values, looked up directly because a planner would pickle them."""
     names = [item.index for item in plan.items if item.type == WriteItemType.BYTE_IO]
     look_up = getattr(planner, "lookup_object", None)
     if names and look_up is None:
@@ -446,11 +446,8 @@ def _values(plan: SavePlan, planner: SavePlanner) -> dict[str, Any]:
 
 
 def _give(planner: LoadPlanner, item: ReadItem, value: Any) -> None:
-    """Hand over a value that is no tensor.
-
-    Planners take pickled bytes.  The usual one is gone around; another one is given bytes that were
-    made here and now, never any that were read.
-    """
+    """Give the planner a non-tensor value.  Planners take pickles, so the default one is bypassed,
+    and any other gets a pickle that is made here, never one that was read."""
     from torch.distributed.checkpoint._traverse import set_element
 
     usual = type(planner).load_bytes is DefaultLoadPlanner.load_bytes
@@ -468,7 +465,7 @@ def _give(planner: LoadPlanner, item: ReadItem, value: Any) -> None:
 
 
 def _copy(planner: LoadPlanner, item: ReadItem, value: torch.Tensor) -> None:
-    """Hand over a tensor that is here already."""
+    """Copy the requested slice of an in-memory tensor into the planner's tensor."""
     live = planner.resolve_tensor(item).detach()
     for dim, (start, length) in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
         value = value.narrow(dim, start, length)
@@ -477,7 +474,7 @@ def _copy(planner: LoadPlanner, item: ReadItem, value: torch.Tensor) -> None:
 
 
 def _batches(items: list[ReadItem]) -> Iterator[list[ReadItem]]:
-    """The items so that no tensor is twice in one list."""
+    """Split the items into lists in which no tensor occurs twice."""
     while items:
         batch: dict[str, ReadItem] = {}
         rest = [i for i in items if batch.setdefault(i.storage_index.fqn, i) is not i]
@@ -490,7 +487,7 @@ def _told(tensor: SavedTensor) -> TensorStorageMetadata:
 
 
 def _told_of(shape: tuple[int, ...], dtype: torch.dtype) -> TensorStorageMetadata:
-    """One chunk, whatever it lies in: which bytes those are is found out by ourselves."""
+    """Describe a tensor to DCP as one chunk; the reader finds the stored shards itself."""
     whole = ChunkStorageMetadata(torch.Size([0] * len(shape)), torch.Size(shape))
     return TensorStorageMetadata(TensorProperties(dtype), torch.Size(shape), [whole])
 

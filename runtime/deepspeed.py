@@ -79,15 +79,14 @@ def use(*, lazy: bool = True, bytes_per_s: float = 0.0, build_operators: bool = 
 
 
 def _copy_script(copy: Any, engine: Any, save_path: str) -> None:
-    """DeepSpeed puts zero_to_fp32.py beside its files; it can't read ours, and a full disk that
-    keeps it from being copied would end the run."""
+    """Omit zero_to_fp32.py: it can't read our files, and a copy to a full disk ends the run."""
     if not isinstance(engine.checkpoint_engine, DurableEngine):
         copy(engine, save_path)
 
 
 def _load_chosen(load: Any, engine: Any, *args: Any, **kwargs: Any) -> Any:
-    """A rank that finds a damaged file in the middle of loading would leave the others waiting in
-    a collective; so all of them look first, and agree on a tag."""
+    """Load after all ranks have checked the files and agreed on a tag.  A rank that found damage
+    while loading would leave the others waiting in a collective."""
     call = inspect.signature(load).bind(engine, *args, **kwargs)
     call.apply_defaults()
     given, own = call.arguments, engine.checkpoint_engine

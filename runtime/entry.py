@@ -92,7 +92,7 @@ def numerics_error(*, raised: bool = False) -> NumericsError | None:
 
 
 def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:
-    """The step that failed, or -1, and its update; ``step``: if the error names it."""
+    """The failed step, or -1, and its update.  Pass ``step`` if the error names one."""
     if not is_loaded():
         return -1 if step is None else step, None
     from ftrain.runtime import session

@@ -549,7 +549,6 @@ def _check_total_updates(total: Any, replicas: str | None) -> None:
 
 
 def _unwrapped_models(model: Any, objects: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
-    """The models by name, from behind the frameworks' wrappers."""
     models = named(model, "model", torch.nn.Module)
     models |= {name: m for name, m in objects.items() if isinstance(m, torch.nn.Module)}
     for adapter in adapters():
@@ -606,13 +605,13 @@ def environment_with(config: Any) -> RankEnvironment:
 
 
 def checkpoint_directory(environment: RankEnvironment) -> str:
-    """Where the run's checkpoints are."""
+    """The real path of the run's checkpoint directory."""
     directory = environment.config.checkpoint.dir or f"{environment.run_dir}/checkpoints"
     return os.path.realpath(directory)
 
 
 def _note_start(environment: RankEnvironment, run: RunState) -> None:
-    """Under the launcher, the coordinator says that a run is complete."""
+    """Warn of a stream that restarts reread; without a launcher, report a complete run too."""
     if environment.rank == 0 and run.data.rereads_stream:
         note(stream_notice(run.data.data))
     is_complete = 0 < (run.total_steps or 0) <= run.step and not run.training.owner.is_trainer
@@ -681,7 +680,7 @@ def was_created() -> bool:
 
 
 def forget_session() -> None:
-    """The script is about to run again in this process, as if for the first time."""
+    """Forget all Sessions, because the script is about to run again in this process."""
     global _current
     _current = None
     _directories.clear()

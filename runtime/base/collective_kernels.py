@@ -30,7 +30,7 @@ class Operator:
 
     @property
     def backend_kernel(self) -> Kernel:
-        """What runs below all layers."""
+        """The backend's own kernel, which runs below all layers."""
         kernel: Kernel = getattr(torch.ops.c10d, self.name).default._handle.redispatch_boxed
         return kernel
 
@@ -97,7 +97,7 @@ def keys_below() -> Any:
 
 
 def library(namespace: str, undo: ExitStack, kind: str = "IMPL") -> Any:
-    """For kernels that ``undo`` removes."""
+    """Create a ``torch.library.Library`` whose kernels are removed when ``undo`` closes."""
     made: Any = torch.library.Library(namespace, kind)  # type: ignore[no-untyped-call]
     undo.callback(made._destroy)
     return made
@@ -106,10 +106,7 @@ def library(namespace: str, undo: ExitStack, kind: str = "IMPL") -> Any:
 def wrap_method(
     owner: Any, name: str, wrapper: Callable[..., Callable[..., Any]], undo: ExitStack
 ) -> None:
-    """Replace a method of one of torch's classes by ``wrapper(method)``, until ``undo``.
-
-    Kept for programs that import it: ftrain itself uses :class:`Patches`.
-    """
+    """Patch a method until ``undo``.  For outside callers: ftrain uses :class:`Patches`."""
     undo.enter_context(Patches()).replace(
         owner, name, never_compiled(wrapper(getattr(owner, name)))
     )

@@ -41,7 +41,7 @@ def launcher() -> Launcher | None:
 
 
 def set_launcher(link: Launcher | None) -> None:
-    """This process is a rank."""
+    """Record that this process is a rank, started by the launcher ``link``."""
     global _launcher
     _launcher = os.getpid(), link
 

@@ -24,7 +24,7 @@ _Context = Callable[[], AbstractContextManager[None]]
 
 
 class StopSignals:
-    """One for each process, because it outlives the Session.  Idle without ``ftrain launch``."""
+    """A process's stop signal state.  It outlives the Session, and is idle without a launcher."""
 
     def __init__(self) -> None:
         self._rank_pid = 0
@@ -35,7 +35,7 @@ class StopSignals:
         self.around_handler: weakref.WeakMethod[_Context] | None = None
 
     def before_script(self) -> None:
-        """This process is a rank, and its parent is the agent."""
+        """Record the rank's pid, whose parent is the agent, and ftrain's own handlers."""
         self._rank_pid = os.getpid()
         self._ours = [signal.getsignal(number) for number in STOP_SIGNALS]
 
@@ -56,12 +56,12 @@ class StopSignals:
             handler(number, frame)
 
     def step_began(self, grace_s: float) -> None:
-        """A signal after which the script trains on for ``grace_s`` has meant something else."""
+        """Forget a signal after ``grace_s`` of further training: it did not mean a stop."""
         if self._handled_s is not None and time.monotonic() - self._handled_s > grace_s:
             self._handled_s = None
 
     def forget_loop(self) -> None:
-        """Training is complete, or its generation has ended."""
+        """Stop watching the loop, because training is complete or its generation has ended."""
         self._page = None
 
     def forward(self) -> bool:

@@ -17,8 +17,7 @@ _ERROR_FEEDBACK_BYTES_MAX = SMALL_BYTES_MAX // 2
 
 
 class HookStates:
-    """The ``state`` arguments of ``register_comm_hook``: their ``state_dict``, or else their items
-    or attributes."""
+    """Saves each ``register_comm_hook`` state: its ``state_dict``, or else items or attributes."""
 
     def __init__(self, modules: Sequence[DistributedDataParallel]) -> None:
         self._modules = modules

@@ -121,7 +121,7 @@ class DynamicShapes:
         return result
 
     def _kind_of_call(self, graph: Any) -> str:
-        """Stands for Dynamo's guards other than those on sizes, which can't be saved."""
+        """A hash that stands in for Dynamo's non-size guards, which can't be saved."""
         if self._graph[0] != graph.compile_id:
             arguments = [
                 (name, value if type(value) is str else _kind(value, _DEPTH_MAX))
@@ -158,7 +158,7 @@ def _decode(state: bytes) -> _Table:
 
 
 def _function_name(tx: Any) -> str:
-    """As torch tells functions apart, but without hashes that differ from host to host."""
+    """Identify the traced function as torch does, but without hashes that vary by host."""
     codes = [tx.f_code]
     for cell in tx.closure or ():
         with suppress(ValueError):  # an empty cell

@@ -40,11 +40,8 @@ def has_unreduced(module: DistributedDataParallel) -> bool:
 
 
 def settle_buckets(module: DistributedDataParallel) -> list[int] | None:
-    """Lay the buckets out by arrival order now, and return that order.
-
-    To be called by every rank at the boundary after the first backward (the layout is broadcast).
-    Returns parameter indices in arrival order, or None when DDP has not seen a backward yet.
-    """
+    """Rebuild the buckets; returns parameter indices in arrival order, or None before a backward.
+    The layout is broadcast, so all ranks call it at the boundary after the first backward."""
     ddp: Any = module
     ddp.reducer._rebuild_buckets()
     if ddp.logger is not None:
@@ -56,11 +53,8 @@ def settle_buckets(module: DistributedDataParallel) -> list[int] | None:
 
 
 def restore_buckets(module: DistributedDataParallel, order: list[int]) -> bool:
-    """Give a fresh DDP module the layout that ``order`` (parameter indices) once led to.
-
-    To be called by every rank before the first step.  Returns False when the module's parameters
-    do not fit the order; the layout then stays as DDP made it.
-    """
+    """Give a fresh DDP module the layout of ``order``, on all ranks before the first step.
+    Returns False, and changes nothing, if its parameters don't fit those indices."""
     ddp: Any = module
     parameters, expect_sparse = ddp._build_params_for_reducer()
     if sorted(order) != list(range(len(parameters))):
@@ -96,12 +90,12 @@ class Layouts:
     def __init__(self, models: Iterable[torch.nn.Module]) -> None:
         self.modules = modules_of(models)
         self.orders: list[list[int] | None] = []
-        """Of each module, once its layout is known; empty: of none."""
+        """Each module's order, or None until it is known; empty if none is."""
         self._unsettled: dict[int, DistributedDataParallel] | None = None
         self._skipping = False
 
     def settle(self) -> None:
-        """After a step, on every rank: some modules have their first backward later than others."""
+        """Settle new layouts.  All ranks call it per step: a first backward may come late."""
         if self._unsettled is None:
             self.orders = self.orders or [None for _ in self.modules]
             self._unsettled = {
@@ -115,7 +109,7 @@ class Layouts:
                 del self._unsettled[number]
 
     def restore(self, orders: list[list[int] | None]) -> bool:
-        """Put back what :attr:`orders` was; False: not every module could get it."""
+        """Restore saved :attr:`orders`; returns False if a module can't take its layout."""
         if len(orders) != len(self.modules) or not supported():
             return not any(self.orders)  # it was not known, or the Session has warned
         # A module that this process has trained can't return to its initial layout.
@@ -137,7 +131,7 @@ class Layouts:
         self._skip(True)
 
     def average_again(self) -> None:
-        """The step is over."""
+        """Undo :meth:`skip_average` at the end of the step."""
         if self._skipping:
             self._skip(False)
 

@@ -39,7 +39,7 @@ def is_fp8_layer(module: Module) -> bool:
 
 
 def scales_of(module: Module) -> dict[str, torch.Tensor]:
-    """Its live tensors for delayed scaling, by names such as ``scaling_fwd.scale``."""
+    """A layer's live tensors for delayed scaling, by names such as ``scaling_fwd.scale``."""
     return {
         f"{direction}.{name}": getattr(meta[direction], name)
         for meta in _metas(module).values()
@@ -50,14 +50,14 @@ def scales_of(module: Module) -> dict[str, torch.Tensor]:
 
 
 def _metas(module: Module) -> dict[str, dict[str, Any]]:
-    """A layer has one dict of FP8 state, and an operation one for each pass."""
+    """The module's dicts of FP8 state: one for a layer, one per pass for an operation."""
     held = vars(module)
     found = held.get("_fp8_metas") or {"": held.get("fp8_meta")}
     return {key: meta for key, meta in found.items() if isinstance(meta, dict)}
 
 
 def _saves_only_fp8(module: Module) -> bool:
-    """A subclass's ``get_extra_state`` may read anything."""
+    """Whether ``get_extra_state`` is Transformer Engine's own; an override may read anything."""
     if not is_fp8_layer(module) or "get_extra_state" in vars(module):
         return False
     return type(module).get_extra_state.__module__.startswith(f"{_PACKAGE}.")
@@ -83,7 +83,7 @@ def read_extra_state(module: Module) -> Any:
 
 
 def _warn(obstacle: str) -> None:
-    """The job trains on, as it would under torchrun: what it saves is complete."""
+    """Warn once that the job can't restart.  It trains on, as its checkpoints are complete."""
     if obstacle in _warned:
         return
     _warned.add(obstacle)
@@ -146,7 +146,7 @@ def _loader_obstacle() -> str:
 
 @cache
 def _refuses_tensors(loader: Any) -> bool:
-    """Tries it on a tensor that is made here."""
+    """Whether ``loader`` refuses to unpickle a test tensor that is made here."""
     tensor: Any = torch.ones(1, device="cpu")
     try:
         loader(*tensor._typed_storage().__reduce__()[1])
@@ -160,7 +160,7 @@ def _is_unpickling(error: Exception) -> bool:
 
 
 def _is_refused(state: torch.Tensor) -> bool:
-    """Asks the guard, which reads the pickle's opcodes without running them."""
+    """Whether Transformer Engine's guard refuses a pickle, which it reads without running it."""
     try:
         sys.modules[_GUARD].should_load_extra_state_pickle(state.cpu().numpy().tobytes(), "")
     except RuntimeError:
@@ -170,7 +170,7 @@ def _is_refused(state: torch.Tensor) -> bool:
 
 @contextmanager
 def without_fp8_state(model: Module) -> Iterator[None]:
-    """``state_dict()`` has empty FP8 state, which ``load_state_dict()`` ignores."""
+    """In the block, ``state_dict()`` has empty FP8 state, which ``load_state_dict()`` ignores."""
     layers = [*filter(_saves_only_fp8, model.modules())]
     for layer in layers:
         vars(layer)["get_extra_state"] = partial(torch.empty, 0, dtype=torch.uint8, device="cpu")
@@ -182,7 +182,7 @@ def without_fp8_state(model: Module) -> Iterator[None]:
 
 
 def deferred_extra_state(modules: Mapping[str, Module], bytes_max: int) -> dict[str, Deferred]:
-    """For those with delayed scaling: their present extra state, without waiting for the GPU.
+    """Copy the extra state of the layers with delayed scaling, without waiting for the GPU.
 
     Returns none if their tensors take more than ``bytes_max``, or are on several devices.
     """
@@ -198,14 +198,14 @@ def deferred_extra_state(modules: Mapping[str, Module], bytes_max: int) -> dict[
 
 
 def _can_copy(module: Module) -> bool:
-    """The scales of a custom recipe are properties."""
+    """Whether a layer's scales can be copied; a custom recipe's are properties, and can't."""
     states = [meta[key] for meta in _metas(module).values() for key in _DIRECTIONS if key in meta]
     plain = all(_INITIAL.keys() <= getattr(one, "__dict__", {}).keys() for one in states)
     return bool(states) and plain and _saves_only_fp8(module)
 
 
 class _Copies:
-    """Of the scales of many layers, in one tensor on their device until one is read."""
+    """Copies of many layers' scales, kept in one tensor on their device until one is read."""
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         self._flat = torch.cat([one.reshape(-1) for one in tensors])

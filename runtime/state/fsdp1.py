@@ -71,8 +71,7 @@ def without_gathering(model: Module) -> Iterator[None]:
 
 
 def local_state_dict(model: Module) -> dict[str, Any]:
-    """``model.state_dict()``, with this rank's slices in place of what FSDP would gather, and
-    without FP8 state."""
+    """``model.state_dict()`` with this rank's FSDP slices ungathered, and without FP8 state."""
     with without_gathering(model), without_fp8_state(model):
         state = model.state_dict()
     for key in [key for key in state if _WRAPPED in key]:
@@ -81,7 +80,7 @@ def local_state_dict(model: Module) -> dict[str, Any]:
 
 
 def _class(name: str) -> Any:
-    """For ``isinstance``, without importing FSDP."""
+    """An FSDP class for ``isinstance``, or () if FSDP is not imported."""
     return getattr(sys.modules.get("torch.distributed.fsdp"), name, ())
 
 

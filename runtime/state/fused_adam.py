@@ -20,7 +20,7 @@ _HOOKS = ("state_dict_pre", "state_dict_post", "load_state_dict_pre", "load_stat
 
 
 def is_fused_adam(optimizer: Optimizer) -> bool:
-    """Whether it is one, and no subclass or hook takes part in saving it."""
+    """Whether the optimizer is a FusedAdam that no subclass or hook helps to save."""
     methods = optimizer.state_dict, optimizer.load_state_dict
     return (
         all(getattr(method, "__module__", "") == _MODULE for method in methods)
@@ -30,7 +30,7 @@ def is_fused_adam(optimizer: Optimizer) -> bool:
 
 
 def saved_scales(optimizer: Any) -> dict[str, Any]:
-    """Those of fp16 state.  A step reads no others before it writes them."""
+    """The scales of the fp16 optimizer state.  A step writes all others before it reads them."""
     if not (scales := _fp16_scales(optimizer)):
         return {}
     return {"scales": torch.cat(scales), "sharding": scaled_sharding(optimizer)}

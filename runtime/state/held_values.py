@@ -50,7 +50,7 @@ class HeldValue:
         return live
 
     def merged(self, live: dict[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
-        """The children ``saved``, in the objects of ``live`` where those are held."""
+        """Return ``saved``, with each held child of ``live`` refilled in place of its copy."""
         return {
             key: self._children[key].refill(live[key], value)
             if key in live and key in self._children

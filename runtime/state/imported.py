@@ -31,19 +31,11 @@ def take_model(
     saved: frozenset[str],
     told: Mapping[str, Any],
 ) -> None:
-    """Fill one model's parameters and buffers.
+    """Fill one model's parameters and buffers from an imported checkpoint.
 
-    A parameter that the model has under several names is taken from any of them.
-
-    Args:
-        state: has the model.
-        fill: fills tensors from the version.
-        saved: names of the tensors in it.
-        told: what the small state says of it.
-
-    Raises:
-        StateError: the script has no such model, or it has other tensors.
-        CorruptionError, RestoreError: as ``fill`` raises.
+    ``saved`` names its tensors, and ``told`` is its ``IMPORTED`` record.  A tied parameter is read
+    under any of its names.  Raises StateError if the script has no such model or other tensors,
+    and passes on the errors of ``fill``.
     """
     name = told["model"]
     module = state.models.get(name)
@@ -75,7 +67,7 @@ def take_model(
 
 
 def telling(told: Mapping[str, Any]) -> str:
-    """What a script's user should know about a run that begins so."""
+    """The notice that the run starts from imported weights."""
     return (
         f"{told['model']} begins as imported from {told['source']} ({told['kind']}); optimizer, "
         "scheduler, data and random numbers start fresh"

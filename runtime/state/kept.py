@@ -65,7 +65,7 @@ def keep(owner: Any, /, *attributes: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """``get`` raises AttributeError, KeyError or ValueError while there is no value."""
+    """Accessors of a kept value; if unset, ``get`` raises AttributeError/KeyError/ValueError."""
 
     name: tuple[object, str]  # as in :attr:`Kept.names`
     get: Callable[[], Any]
@@ -157,7 +157,7 @@ class Kept:
         ]
 
     def in_parts(self) -> set[tuple[object, str]]:
-        """Like :attr:`names`: the other values, and their attributes that are saved."""
+        """The keys, as in :attr:`names`, of values kept in parts and their saved attributes."""
         found: set[tuple[object, str]] = set()
         for place in self._places().values():
             if is_kept_in_parts(value := _value(place)):
@@ -214,7 +214,7 @@ class Kept:
         )
 
     def before_batch(self) -> None:
-        """After a restore, the script has now kept the objects of the restored epoch."""
+        """Count a batch.  The first after a restore ends the matching of kept objects."""
         self._batches += 1
         if self._batches > 1:
             return
@@ -233,7 +233,7 @@ class Kept:
         undo.callback(self._set_all, values)
 
     def clear(self) -> None:
-        """The Session is closed."""
+        """Forget all kept values, when the Session is closed."""
         vars(self).update(vars(Kept()))
 
     def _places(self) -> dict[str, Place]:
@@ -320,7 +320,7 @@ def _filled(live: Any, saved: Any) -> Any:
 
 
 def _set_parts(key: str, value: Any, saved: Mapping[str, Any], *, complete: bool) -> None:
-    """``complete``: the set-up has created all objects by now."""
+    """Restore an object's saved attributes.  With ``complete``, a missing holder is an error."""
     for path, part in saved.items():
         *through, name = path.split(".")
         if (holder := reduce(lambda one, step: getattr(one, step, None), through, value)) is None:

@@ -51,7 +51,7 @@ class Numbering:
 
 
 class Instances:
-    """Those of one class that are still in use, in the order of their ``keep`` calls."""
+    """The kept objects of one class that are still in use, in the order of the ``keep`` calls."""
 
     def __init__(self) -> None:
         self.live: list[Instance] = []
@@ -62,7 +62,7 @@ class Instances:
         self._saved: list[int] = []  # numbers that a restore has brought; later, the unused ones
 
     def add(self, owner: object, batch: int | None, *, in_step: bool) -> Instance:
-        """``batch``: how many this process has drawn; None before the training loop."""
+        """Find or add ``owner``.  ``batch``: batches drawn so far; None before the loop."""
         if (known := next((o for o in self.live if o.reference() is owner), None)) is not None:
             return known
         position = self._positions if batch is None else None

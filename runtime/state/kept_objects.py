@@ -63,10 +63,8 @@ def is_kept_in_parts(value: object) -> bool:
 
 
 def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
-    """Its storable attributes and those of the objects of its own package that it holds.
-
-    Each comes with its dotted path, its holder and its name.
-    """
+    """Yield dotted path, holder, name and value for each storable attribute of ``value``, and of
+    the objects of its own package that it holds."""
     pending, seen = [("", value)], {id(value)}
     for path, holder in pending:
         is_class = issubclass(type(holder), type)

@@ -19,7 +19,7 @@ _SIMPLE = (ast.Expr, ast.Assign, ast.AugAssign, ast.AnnAssign)
 
 
 class LoopExits:
-    """Of the loop that is asking the caller, a generator, for an item.  It keeps no frame alive."""
+    """The exits of the loop that iterates the calling generator.  It keeps no frame alive."""
 
     def __init__(self) -> None:
         frame = inspect.currentframe()

@@ -57,14 +57,14 @@ class LoopVariables:
         return {key[1]: changes[key] for key in found}
 
     def changed(self, saved: Iterable[object]) -> list[str]:
-        """The names of those variables."""
+        """The names of the variables that :meth:`compare` returns."""
         return list(self.compare(saved))
 
 
 def _read(
     saved: Iterable[object], names: Container[_Key] | None, attributes: Iterable[Attribute]
 ) -> dict[_Key, Reading]:
-    """Without the kept variables, which a restore sets."""
+    """Read the script's variables, except the kept ones, which a restore sets."""
     found, skipped = dict[_Key, object](), {*map(id, saved), *KEPT.held()}
     for frame in script_frames(inspect.currentframe()):
         skipped.add(id(frame.f_globals))
@@ -82,7 +82,7 @@ def _read(
 
 
 def _scopes(frame: FrameType) -> dict[str, dict[str, Any]]:
-    """The innermost one is the last."""
+    """The frame's variables by scope, innermost scope last."""
     module = str(frame.f_globals.get("__name__"))
     scopes = {module: frame.f_globals}
     if frame.f_code.co_flags & inspect.CO_OPTIMIZED or frame.f_locals is not frame.f_globals:
@@ -104,7 +104,7 @@ def script_frames(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def local_variables(frame: FrameType) -> dict[str, Any]:
-    """A copy of them.  Before Python 3.13 the frame would keep one too, and its tensors alive."""
+    """Copy a frame's locals, and clear its own copy, which pins tensors before Python 3.13."""
     shown, code = frame.f_locals, frame.f_code
     found = dict(shown)
     unshared = sys.getrefcount(shown) <= 3  # the frame's, ours, the argument: no locals() is held

@@ -10,7 +10,7 @@ import torch
 
 @dataclass(frozen=True, slots=True)
 class ScaledUpdate:
-    """The tensors have one element, and the scaler may write to them later."""
+    """A loss scaler's result, in one-element tensors that the scaler may overwrite later."""
 
     overflows: tuple[torch.Tensor | bool, ...]  # it was skipped if any is not zero
     scale: torch.Tensor | float
@@ -18,7 +18,7 @@ class ScaledUpdate:
 
 
 def grad_scaler_update(scaler: Any) -> ScaledUpdate | None:
-    """Between a GradScaler's ``step`` and ``update``; None if it is disabled, or no GradScaler.
+    """Read an enabled GradScaler's result between its ``step`` and ``update``; else None.
 
     A fused optimizer steps in any case, so only the scaler's flags show that it has done nothing.
     """

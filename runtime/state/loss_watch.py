@@ -40,7 +40,7 @@ class LossWatch:
 
     @classmethod
     def of(cls, environment: RankEnvironment) -> LossWatch:
-        """The one for this rank: only where the launcher can choose an older version."""
+        """This rank's watch, active only if the launcher can choose an older snapshot."""
         context = environment.context
         if context is None or not context.smp_socket or context.formation.restore.trusted:
             return cls(0)
@@ -51,7 +51,7 @@ class LossWatch:
         return cls(detection.suspect_steps if detection.enabled else 0, skips=skips)
 
     def restored(self, step: int, *, odd: bool) -> None:
-        """The version of boundary ``step`` was put back; ``odd``: as it was when captured."""
+        """Note the restore of boundary ``step``, which was saved with this :meth:`odd` value."""
         if odd:
             self._step = self._odd_step = step
         elif self._steps > 0:
@@ -68,12 +68,10 @@ class LossWatch:
         return 0 <= self._restored < step <= self._restored + self._steps
 
     def see(self, step: int, loss: float, has_spread: Callable[[], bool] = lambda: True) -> None:
-        """Take the loss logged before boundary ``step``.
+        """Check the loss logged before boundary ``step``.
 
+        Raises SuspectError if it is not finite, too soon after the restore to be a coincidence.
         ``has_spread``: whether the gradients or the state are bad too, which is costly to find out.
-
-        Raises:
-            SuspectError: it is not finite, too soon after the restore to be a coincidence.
         """
         self._step, self._losses = step, self._losses + 1
         if math.isfinite(loss):

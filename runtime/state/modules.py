@@ -76,14 +76,12 @@ class Modules:
         self.initial_shapes = {
             name: tuple(buffer.shape) for name, buffer in buffers_of(model.named_modules())
         }
-        """Of the buffers as the script made them; training may resize, add and remove some."""
+        """The buffers' shapes after the set-up; training may resize, add and remove some."""
 
     def changed(self) -> bool:
-        """Whether a module, a buffer or a parameter was added, exchanged or taken away since this
-        was asked last.
+        """Whether a module, buffer or parameter was added, replaced or removed since the last call.
 
-        Raises:
-            SessionError: two buffers have the same plain name.
+        Raises SessionError if two buffers have the same plain name.
         """
         if self._known is not None and same(self._tree(), self._known):
             return False
@@ -222,7 +220,7 @@ def _replace_buffer(
 
 
 def _by_path(named: Iterable[tuple[str, torch.nn.Module]]) -> Iterator[tuple[str, torch.nn.Module]]:
-    """By plain path, numbered where a wrapper and its module have the same one."""
+    """Yield modules by plain path, numbered where a wrapper and its module share one."""
     seen: Counter[str] = Counter()
     for path, module in named:
         plain = plain_path(path)

@@ -48,13 +48,8 @@ _PICKLING = ("__new__", "__reduce__", "__reduce_ex__", "__getstate__")
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """A value to save, and what is known about the tensors in it.
-
-    Args:
-        name: what the names of its tensors start with.
-        parameter: the holding of the parameter whose optimizer state it is.
-        per_rank: that state is not assumed to equal its replicas.
-    """
+    """A value to save, whose tensors' names start with ``name``.  For optimizer state,
+    ``parameter`` is its parameter's holding, and ``per_rank`` says that replicas may differ."""
 
     name: str
     value: Any
@@ -64,11 +59,9 @@ class Root:
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """Stands for a tensor that is taken out whatever its size.  Those in a ``Named`` never are.
+    """Marks a tensor to take out whatever its size, unless it is in a ``Named``.
 
-    Args:
-        frozen: it changes so rarely that snapshots can share one copy.
-        shared: all ranks have the same values.
+    ``frozen``: it changes so rarely that snapshots can share it.  ``shared``: equal on all ranks.
     """
 
     tensor: torch.Tensor
@@ -237,9 +230,7 @@ def _equal(one: Any, other: Any) -> bool:
 class Insertion:
     """Puts tensors and objects back into saved values.  The caller then fills :attr:`tensors`.
 
-    Args:
-        parameters: by name.  Their memory is not reused.
-        ready: tensors that hold their values already, by name.
+    The memory of ``parameters`` is never reused.  ``ready`` tensors have their values already.
     """
 
     def __init__(
@@ -260,7 +251,7 @@ class Insertion:
 
     @property
     def tensors(self) -> list[StateTensor]:
-        """Those that are not filled, in the order of :attr:`Extraction.tensors`."""
+        """The tensors that are still to be filled, in the order of :attr:`Extraction.tensors`."""
         return [part for name in sorted(self._parts) for part in self._parts[name]]
 
     def insert(self, saved: Any, live: Any = None) -> Any:
@@ -322,7 +313,7 @@ class Insertion:
         return tensor
 
     def _claim(self, live: torch.Tensor) -> bool:
-        """Whether its memory is its own: a new object's tensors may still be aliases."""
+        """Claim a tensor's memory for reuse; False if it aliases a parameter or a claimed one."""
         if self._taken is None:
             self._taken = {
                 _storage(one) for one in self._parameters.values() if not is_wrapper(one)

@@ -24,13 +24,12 @@ STAGES_ADVICE = (
 
 
 def is_zero(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether it is a ZeroRedundancyOptimizer: each rank keeps the moments of its own parameters,
-    in an optimizer inside of this one (ZeRO-1)."""
+    """Whether it is a ZeroRedundancyOptimizer, whose inner optimizer has this rank's shard."""
     return hasattr(optimizer, "consolidate_state_dict")
 
 
 def kept_by(optimizer: torch.optim.Optimizer) -> dict[Any, Any]:
-    """What it keeps for its parameters on this rank: the live dictionary."""
+    """The optimizer's live per-parameter state on this rank."""
     inner: Any = optimizer
     found: dict[Any, Any] = inner.optim.state if is_zero(optimizer) else getattr(inner, "state", {})
     return found
@@ -71,9 +70,7 @@ def is_nonzero(tensor: torch.Tensor) -> bool:
 def moments_ahead(
     optimizer: torch.optim.Optimizer,
 ) -> Iterator[tuple[torch.Tensor, str, torch.Tensor]]:
-    """Parameter, key and tensor (on the device ``meta``, where it takes no memory) of what the
-    first step will add to the optimizer's state, as far as that can be known: of torch's own
-    kinds."""
+    """Yield parameter, key and meta tensor of the state that a torch optimizer has yet to add."""
     if not type(optimizer).__module__.startswith("torch.optim."):
         return  # to make another one of it may have any effect
     for group in optimizer.param_groups:

@@ -80,7 +80,7 @@ def _is_foreign(function: Any) -> bool:
 
 
 def tensors_of(module: Module) -> dict[str, torch.Tensor]:
-    """Its parameters and persistent buffers, under all their names."""
+    """The module's parameters and persistent buffers, under all their names."""
     return {
         f"{path}.{name}" if path else name: tensor
         for path, child in module.named_modules(remove_duplicate=False)
@@ -133,7 +133,7 @@ def optimizer_overrides(optimizer: Optimizer) -> bool:
 
 
 def optimizer_entries(optimizer: Optimizer, captured: Mapping[str, torch.Tensor]) -> Any:
-    """Its ``state_dict``, with references in place of the ``captured`` tensors."""
+    """The optimizer's ``state_dict``, with references in place of the ``captured`` tensors."""
     if is_fused_adam(optimizer):
         return saved_scales(optimizer)
     references = {_identity(tensor): (_REFERENCE, name) for name, tensor in captured.items()}
@@ -141,7 +141,7 @@ def optimizer_entries(optimizer: Optimizer, captured: Mapping[str, torch.Tensor]
 
 
 def _identity(value: Any) -> object:
-    """A ``state_dict`` may wrap the shard of a moment in a new DTensor."""
+    """A key for ``value``.  A DTensor goes by its memory: ``state_dict`` may rewrap a shard."""
     is_state = isinstance(value, torch.Tensor) and not isinstance(value, torch.nn.Parameter)
     if not (is_state and is_dtensor(value)) or is_wrapper(value):
         return id(value)

@@ -37,7 +37,7 @@ class Places:
         self._pointers = self._addresses(tensors)
 
     def unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
-        """Whether all is as it was."""
+        """Whether all tensors are still the same objects at the same addresses."""
         objects, tensors = self._found(parameters)
         try:
             return objects == self._objects and self._addresses(tensors) == self._pointers
@@ -45,8 +45,7 @@ class Places:
             return False
 
     def _found(self, parameters: Sequence[torch.Tensor]) -> tuple[list[object], list[torch.Tensor]]:
-        """What identifies all tensors, in an order that their numbers make unambiguous; and the
-        parameters and moments."""
+        """An unambiguous identity of all parameters and optimizer tensors, and those tensors."""
         states = [kept_by(optimizer) for optimizer in self._optimizers]
         owned = [group["params"] for o in self._optimizers for group in o.param_groups]
         values = _values(states)
@@ -69,7 +68,7 @@ def _moments(values: Iterable[Mapping[Any, Any]]) -> list[torch.Tensor]:
 
 
 def _values(states: Iterable[Mapping[Any, Any]]) -> list[Mapping[Any, Any]]:
-    """What optimizers keep for one parameter each; what is none of that is told elsewhere."""
+    """The optimizers' per-parameter dicts; other entries are reported elsewhere."""
     return _instances(values_in(states), Mapping)
 
 

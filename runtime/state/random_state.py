@@ -20,11 +20,7 @@ _encoded: dict[str, tuple[object, bytes]] = {}  # by generator: its newest state
 
 
 def random_state() -> dict[str, Any]:
-    """State of Python's, NumPy's, torch's and every CUDA device's default generator.
-
-    CUDA generators are read only when CUDA was already initialised, so that asking never is what
-    initialises it.
-    """
+    """The state of Python's, NumPy's, torch's and all CUDA generators.  Never initialises CUDA."""
     return {
         "python": _plain_python(random.getstate()),
         "numpy": _numpy.read(),
@@ -53,13 +49,10 @@ def _gpu_state() -> dict[str, Any]:
 
 
 def newcomer_random_state(state: dict[str, Any], rank: int) -> dict[str, Any]:
-    """The random state of a rank that was not there when another rank captured ``state``.
-
-    It follows from the two alone and is unlike that of every other rank, so that no two ranks draw
-    the same numbers.  Raises as :func:`set_random_state`.
-    """
+    """Derive a new rank's RNG state from another rank's ``state`` and from ``rank`` alone, so that
+    no two ranks draw the same numbers.  Raises as :func:`set_random_state`."""
     seed = mix(_digest(state), rank)
-    # Of their own each: Python's and NumPy's generators draw the same from the same seed.
+    # Separate seeds: Python's and NumPy's generators draw the same from the same seed.
     derived: dict[str, Any] = {
         "python": _plain_python(random.Random(mix(seed, 2)).getstate()),
         "numpy": _newcomer_numpy(state["numpy"], mix(seed, 1)),
@@ -71,10 +64,7 @@ def newcomer_random_state(state: dict[str, Any], rank: int) -> dict[str, Any]:
 
 
 def set_random_state(state: dict[str, Any]) -> None:
-    """Put back what :func:`random_state` returned.
-
-    Raises StateError if NumPy's global generator is of another kind here.
-    """
+    """Restore a :func:`random_state`; StateError if NumPy's generator is of another kind here."""
     _require_same_kind(state["numpy"])
     version, words, gauss = state["python"]
     random.setstate((version, tuple(int(word) for word in words), gauss))
@@ -109,16 +99,14 @@ def _plain_python(state: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 class _NumpyGenerator:
-    """NumPy's global generator; what it was last is said again while its memory has not changed,
-    because to ask NumPy takes longer than everything else here."""
+    """Caches the state of NumPy's global generator while it is unchanged: asking NumPy is slow."""
 
     def __init__(self) -> None:
         self._memory = b""
         self._state: tuple[Any, ...] = ()
 
     def read(self) -> tuple[Any, ...] | dict[str, Any]:
-        """As :func:`numpy.random.get_state` says it, of plain values; of another generator than the
-        usual one a dict."""
+        """:func:`numpy.random.get_state` in plain values: a tuple for MT19937, else a dict."""
         generator = _bit_generator()
         if type(generator) is not np.random.MT19937:
             return dict(np.random.get_state(legacy=False))

@@ -54,7 +54,7 @@ def per_rank_optimizers(
     others: Collection[int],
     unequal: Unequal = Unequal.NOTHING,
 ) -> set[str]:
-    """The names of those whose state may differ between replicas.
+    """The names of the optimizers whose state may differ between replicas.
 
     ``others``: ``id()`` of parameters that something else than these optimizers trains.
     """
@@ -99,7 +99,7 @@ def _always_reduced(models: Iterable[torch.nn.Module]) -> set[int]:
 
 
 def own_holding(like: torch.Tensor, rank: int, world_size: int) -> Holding:
-    """Of a tensor, laid out as ``like``, that is not assumed to equal its replicas."""
+    """The holding of a tensor, laid out as ``like``, that may differ from its replicas."""
     if not is_dtensor(like):
         return Holding.of_plain(like, [rank], world_size)
     holding, mesh = dtensor_holding(like, world_size), like.device_mesh
@@ -137,7 +137,7 @@ def per_rank_entries(state: Mapping[str, Any]) -> Iterator[tuple[str, tuple[list
 
 
 def _values(tree: Any) -> Any:
-    """Without the references of nested.py, which name their rank."""
+    """The tree with names in place of the references of nested.py, which differ by rank."""
     if type(tree) is dict:
         return tree.get("ftrain.nested") or {key: _values(value) for key, value in tree.items()}
     return [_values(value) for value in tree] if type(tree) in (list, tuple) else tree

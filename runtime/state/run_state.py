@@ -214,7 +214,7 @@ class RunState:
             note("the number of ranks has changed, so DDP's communication hook is reset")
 
     def _note_differences(self, small: Mapping[str, Any]) -> None:
-        """For the restart check."""
+        """Record how this run differs from the saved one, for the restart check."""
         training, (rank, world_size) = self.training, small["world"]
         if "inventory" in small and rank == training.rank:
             position = {"step": small["step"], "world_size": world_size}
@@ -288,9 +288,7 @@ class RunState:
 class Boundary:
     """A step boundary that can still be saved.  It must be dropped before an optimizer steps.
 
-    Args:
-        small: everything but the tensors, encoded.
-        collectives: how many this rank had enqueued; -1: unknown.
+    ``small`` is the non-tensor state.  ``collectives``: how many were enqueued; -1 if unknown.
     """
 
     step: int

@@ -31,7 +31,7 @@ class Schedule:
         self.optimizer_name = next(iter(names or only), "")
 
     def classes(self) -> str:
-        """Such as ``SequentialLR(LinearLR, CosineAnnealingLR)``."""
+        """The scheduler's class names, such as ``SequentialLR(LinearLR, CosineAnnealingLR)``."""
         outer, *inner = (type(one).__name__ for one in _nested(self._scheduler))
         return f"{outer}({', '.join(inner)})" if inner else outer
 
@@ -90,7 +90,7 @@ def _follows_the_step(scheduler: Any) -> bool:
 
 
 def _position(state: Mapping[str, Any]) -> int:
-    """ChainedScheduler does not count its steps itself."""
+    """A scheduler's step count; ChainedScheduler has none, so its first child's is used."""
     return int(state["last_epoch"]) if "last_epoch" in state else _position(state["_schedulers"][0])
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
 DECLARATION = "state_is_replicated"  # of an optimizer or DDP module: it overrides ftrain's rules
-# Of a part: the whole tensor's name and shape, the part's origin in that, its first element in the
+# A part's place: the whole tensor's name and shape, its origin in that, its first element in the
 # rank's tensor, and its shape.
 PartPlace = tuple[str, list[int], list[int], int, list[int]]
 _PLAIN = frozenset({torch.Tensor, torch.nn.Parameter})
@@ -68,8 +68,7 @@ class ModelPart(torch.nn.Module, ABC):
 
 
 def is_dtensor(tensor: torch.Tensor) -> TypeGuard[DTensor]:
-    """Whether it is a DTensor.  Their module is not imported for that, which takes 0.7 s: who has
-    one has imported it."""
+    """Whether it is a DTensor.  Avoids the 0.7 s import, which any DTensor's creator has done."""
     if type(tensor) in _PLAIN:
         return False
     module = sys.modules.get("torch.distributed.tensor")
@@ -125,11 +124,8 @@ class Holding:
 
     @staticmethod
     def of_plain(tensor: torch.Tensor, ranks: Collection[int], world_size: int) -> Holding:
-        """Of a tensor that ``ranks`` have all of.
-
-        What not all ranks have may be another tensor on the others, though of the same name, as
-        with the stages of a pipeline.
-        """
+        """The holding of a tensor of which each of ``ranks`` has a full copy.  Other ranks, such as
+        other pipeline stages, may have a different tensor of the same name."""
         key = key_of(ranks)
         owner = "" if len(ranks) == world_size else key
         return Holding(key, Placement.whole(tuple(tensor.shape), owner))
@@ -138,11 +134,8 @@ class Holding:
 def holdings(
     models: Iterable[torch.nn.Module], rank: int, world_size: int, *, ddp_differs: bool = False
 ) -> dict[int, Holding]:
-    """Who holds what of each parameter, by ``id(parameter)``.
-
-    DTensors by their placements, parameters of a DDP module by its process group (unless
-    ``ddp_differs``), everything else is taken to be this rank's own.
-    """
+    """The :class:`Holding` of each parameter, by ``id()``.  DTensors go by their placements, DDP's
+    parameters by its process group (unless ``ddp_differs``), and the rest are this rank's own."""
     found: dict[int, Holding] = {}
     for model in models:
         for parameter in model.parameters():
@@ -192,9 +185,9 @@ def _trains_locally(module: Any) -> bool:
 def moment_holding(
     parameter: torch.Tensor, holding: Holding, value: torch.Tensor, world_size: int, own: str = ""
 ) -> Holding:
-    """Who holds what of an optimizer's tensor for ``parameter``, which ``holding`` tells of.
+    """The holding of the optimizer state ``value`` of a parameter whose holding is ``holding``.
 
-    ``own``: the ranks' key, if each rank keeps the moments of parameters of its own (ZeRO-1).
+    ``own``: this rank's key, if each rank keeps the state of other parameters (ZeRO-1).
     """
     if is_dtensor(value):
         alike = is_dtensor(parameter) and all(
@@ -213,7 +206,7 @@ def moment_holding(
 
 
 def reshard(models: Collection[torch.nn.Module]) -> None:
-    """After an evaluation, FSDP modules may still use temporary copies of their parameters."""
+    """Make FSDP modules drop the gathered parameters that an evaluation may have left."""
     reshard_fsdp1(models)
     if (fsdp := sys.modules.get("torch.distributed.fsdp")) is not None:
         for module in (module for model in models for module in model.modules()):

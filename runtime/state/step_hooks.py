@@ -27,7 +27,7 @@ class StepHooks:
         self._patches = Patches(feature)
 
     def around(self, owner: Any, name: str, cancelled: Any = None) -> None:
-        """This method updates the weights.  ``cancelled``: what it returns if it may not."""
+        """Hook the update method ``owner.name``; a cancelled update returns ``cancelled``."""
         self._patches.wrap(owner, name, partial(self._step, cancelled))
 
     def register_step_pre_hook(self, hook: _Hook) -> RemovableHandle:
@@ -39,7 +39,7 @@ class StepHooks:
         return _register(self._after, hook)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """From a pre-hook: leave the weights as they are in this update."""
+        """Cancel this update, so that the weights stay as they are; for use in a pre-hook."""
         self._cancelled = True
 
     def scaled_update(self) -> ScaledUpdate | None:

@@ -16,7 +16,7 @@ _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
 
 def temporaries(frame: FrameType) -> set[str]:
-    """Of the ``for`` loop whose next item ``frame`` is asking for; none without its source."""
+    """The temporaries of the ``for`` loop that ``frame`` is advancing; none without its source."""
     source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
     try:
         with warnings.catch_warnings(action="ignore"):  # Python has shown them already

@@ -74,7 +74,7 @@ def parts_of(name: str, tensor: torch.Tensor) -> Iterator[tuple[str, torch.Tenso
 def state_tensors(
     name: str, tensor: torch.Tensor, holding: Holding, changes: Changes
 ) -> Iterator[StateTensor]:
-    """Its parts as a snapshot holds them.  Those of a shard, such as the scales of quantized
+    """Yield a tensor's parts for a snapshot.  A shard's parts, such as the scales of quantized
     blocks, have no place in a global tensor and belong to the ranks that hold the shard."""
     owner = holding.key if is_dtensor(tensor) else holding.place.owner
     for path, part in parts_of(name, tensor):
@@ -98,7 +98,7 @@ def _flatten(name: str, tensor: Any) -> tuple[dict[str, torch.Tensor], Any]:
 
 
 def describe_tensor(name: str, tensor: torch.Tensor) -> dict[str, Any]:
-    """What :func:`empty_tensor` needs."""
+    """A tensor's metadata, from which :func:`empty_tensor` makes one like it."""
     found: dict[str, Any] = {"shape": tuple(tensor.shape), "dtype": tensor.dtype}
     found |= {"stride": tensor.stride(), "on_cpu": tensor.device.type == "cpu"}
     if is_dtensor(tensor):

@@ -32,7 +32,7 @@ class Trainable:
         return self._apply()
 
     def step_began(self) -> None:
-        """From now on the live flags are those of the run."""
+        """Treat the live ``requires_grad`` flags as the run's from now on."""
         self._known = True
 
     def state(self, parameters: list[torch.Tensor]) -> bytes | None:

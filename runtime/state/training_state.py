@@ -340,7 +340,7 @@ class TrainingState:
         )
 
     def set_unequal(self, unequal: Unequal) -> None:
-        """From now on, each rank saves that much of DDP's state for itself."""
+        """Make each rank save its own copy of the DDP state that ``unequal`` names."""
         if unequal is not self.unequal:
             self.unequal, self._layout = unequal, None
             found = self._find_holdings()
@@ -631,7 +631,7 @@ class TrainingState:
         return local_part(parameter)
 
     def _trained(self) -> set[int]:
-        """``id()`` of each parameter that changes only in a hooked step."""
+        """The ids of the parameters that change only in a hooked step."""
         return set(_owned(self._optimizers.values()))
 
     def _watched(self) -> Sequence[torch.Tensor]:
@@ -705,7 +705,7 @@ class TrainingState:
         self._parameters = list(kept.values())
 
     def _forget(self, known: set[int]) -> None:
-        """Of what was replaced nothing stays: another parameter may get its address."""
+        """Forget the parameters whose ids are not ``known``: a new one may reuse an id."""
         self._also_trained &= known
         for gone in self._names.keys() - known:
             del self._names[gone], self._holdings[gone]
@@ -775,7 +775,7 @@ class TrainingState:
         return sorted(self._names[id(p)] for group in groups for p in group["params"])
 
     def _require_names(self, name: str, kept: Mapping[Any, Any]) -> None:
-        """SessionError for what an optimizer keeps for something else than a parameter of its."""
+        """Raise SessionError if an optimizer keeps state for anything but a parameter."""
         for key, values in kept.items():
             if id(key) not in self._names or not isinstance(values, Mapping):
                 raise SessionError(
@@ -789,7 +789,7 @@ class TrainingState:
         names: Sequence[Sequence[str]],
         values: Sequence[Mapping[str, Any]],
     ) -> None:
-        """Do again what the saved run did with ``optimizer.add_param_group`` on its way."""
+        """Repeat the saved run's calls of ``optimizer.add_param_group``."""
         known = {self._names[id(parameter)]: parameter for parameter in self._parameters}
         for number in range(len(optimizer.param_groups), len(names)):
             if not known.keys() >= set(names[number]):
@@ -919,7 +919,7 @@ def _owned(optimizers: Iterable[torch.optim.Optimizer]) -> list[int]:
 
 
 def _moved(values: Any, device: torch.device) -> Any:
-    """Tensors in plain values, which come back on the CPU, where the parameter is."""
+    """Move the non-scalar tensors in ``values``, which are restored on the CPU, to ``device``."""
     if isinstance(values, torch.Tensor):
         return values.to(device) if values.dim() else values  # step counts stay on the CPU
     if type(values) is dict:
@@ -930,7 +930,6 @@ def _moved(values: Any, device: torch.device) -> Any:
 
 
 def _first_difference(mine: Sequence[Sequence[str]], saved: Sequence[Sequence[str]]) -> str:
-    """Where two optimizers' groups of parameters first differ, in words."""
     here = {inner: None for group in mine for inner in group}
     there = {inner: None for group in saved for inner in group}
     added = next((inner for inner in here if inner not in there), "")

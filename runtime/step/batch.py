@@ -30,13 +30,8 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """One group's part in a round.
-
-    Args:
-        passes: backward passes, as many as all others make.
-        idle: of these, the first ones whose gradients do not count.
-        weight: what its gradients count in the sum.
-    """
+    """One group's part in a round: ``passes`` backward passes, as in all groups, of which the first
+    ``idle`` don't count.  Its gradients have ``weight`` in the sum."""
 
     passes: int
     idle: int
@@ -45,19 +40,15 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The rule for a whole run, equal in all groups.
-
-    Args:
-        accumulate: backward passes that make a step: of every group, or with ``CONSTANT`` of all
-            together.
-    """
+    """A run's batch rule, equal in all groups.  A step has ``accumulate`` backward passes: in each
+    group, or with ``CONSTANT`` in all together."""
 
     policy: BatchPolicy = BatchPolicy.RESCALE
     accumulate: int = 1
 
     @classmethod
     def of(cls, policy: str, accumulate: int) -> Batch:
-        """What a script asks for; raises SessionError."""
+        """Build the rule from a Session's arguments; raises SessionError if they are invalid."""
         if policy not in tuple(BatchPolicy):
             known = ", ".join(f"'{one}'" for one in BatchPolicy)
             raise SessionError(f"Session(batch_policy={policy!r}): it is one of {known}")
@@ -68,12 +59,10 @@ class Batch:
         return cls(BatchPolicy(policy), accumulate)
 
     def round(self, done: int, groups: int, place: int | None) -> Round:
-        """What a group does next.
+        """Plan a group's next round, after ``done`` passes of the step were summed.
 
-        Args:
-            done: passes of the step that are in the sums of rounds before.
-            groups: that were in the sum before: everybody knows of the same ones.
-            place: among these; None: it has come since, and what it does does not count yet.
+        ``groups`` were in the previous sum, as all agree.  ``place`` is this group's index among
+        them, or None if it has joined since and does not count yet.
         """
         if self.policy is not BatchPolicy.CONSTANT:
             counts = place is not None
@@ -85,11 +74,9 @@ class Batch:
         return Round(passes, idle, passes - idle)
 
     def outcome(self, weight: int, *, lost: bool) -> Outcome:
-        """What to do with a sum.
+        """Decide what to do with a sum of total ``weight``, earlier rounds included.
 
-        Args:
-            weight: of all that is in it, rounds before included.
-            lost: whether one that was in the sum before is not in this one.
+        ``lost``: a group of the previous sum is missing from this one.
         """
         if self.policy is BatchPolicy.CONSTANT and weight < self.accumulate:
             return Outcome.MORE

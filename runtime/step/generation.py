@@ -72,7 +72,7 @@ class Generation:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Without snapshots, the cost of protection is the pause for each checkpoint."""
+        """Count the pause for a checkpoint as the cost of protection without snapshots."""
         began_ns = time.monotonic_ns()
         try:
             with self._in_writing(), labelled("checkpoint"):
@@ -123,7 +123,7 @@ class Generation:
         return small
 
     def barrier(self, waiting: Writing) -> RestoreBarrier:
-        """A new one, which all ranks have to make; they wait for each other in ``waiting``."""
+        """Create a restore barrier, as all ranks must; they wait at it in ``waiting``."""
         environment, epoch = self.environment, self.backend.epoch
         timeout_s = environment.config.detection.user_stall_s
         if environment.context is not None:
@@ -134,7 +134,7 @@ class Generation:
         return RestoreBarrier(store, ranks, name, timeout_s, waiting)
 
     def start_heartbeat(self, poll: Callable[[], None] | None = None) -> None:
-        """It runs until :meth:`close`: the watchdog takes a missing heartbeat for a hang."""
+        """Run the heartbeat until :meth:`close`: the watchdog takes a missing one for a hang."""
         if self.environment.context is not None:
             self._heartbeat = Heartbeat(self.page, poll, *self.polls)
 
@@ -159,7 +159,7 @@ class Generation:
         return bool(self.page[Word.LAPSED])
 
     def write_if_asked(self, boundary: Boundary, *, last: bool) -> None:
-        """Protection has lapsed, so the agent may want a checkpoint without a snapshot."""
+        """Write a checkpoint file without a snapshot, if one is wanted after a lapse."""
         page, backend, step = self.page, self.backend, boundary.step
         asked = last or page[Word.UPDATED_STEP] < page[Word.WRITE_STEP] <= step
         if asked and step > page[Word.WRITTEN_STEP] and isinstance(backend, SnapshotBackend):
@@ -237,10 +237,7 @@ class Generation:
             self._heartbeat.polls = []
 
     def close(self, reset: Iterable[Word] = ()) -> None:
-        """After :meth:`flush`: release every thread, mapping and descriptor.
-
-        ``reset``: words of the page that the next generation must find at 0.
-        """
+        """After :meth:`flush`: free all threads, mappings and files; zero the ``reset`` words."""
         self.end_training()
         self.backend.disconnect()
         if self._heartbeat is not None:

@@ -260,9 +260,7 @@ class StepLifecycle:
 
         The rank, the world size and the group objects stay the same.  A loop over ``steps()``
         continues at the restored step; one over ``epochs()`` has to be entered again.
-
-        Raises:
-            RestoreError: nothing can be restored.  The live state is then unusable.
+        Raises RestoreError, and leaves the live state unusable, if nothing can be restored.
         """
         if self._generation_open or self.closed:
             raise SessionError("a generation can be opened only after close_generation()")
@@ -577,7 +575,7 @@ class StepLifecycle:
         return self.run.described
 
     def loop_left(self) -> None:
-        """The script's own code follows, and any loop after it."""
+        """Reset the loop's callbacks: the script's own code follows, and maybe another loop."""
         self.on_stop, self.may_end_late, self.on_update = None, lambda: True, lambda: None
         self._boundaries.script_ran()
 
@@ -858,7 +856,7 @@ class StepLifecycle:
             call(scaler)
 
     def _count_update(self) -> None:
-        """A step is one update at most, however many optimizers step in it."""
+        """Count the step's update once, however many optimizers step in it."""
         if self.updated and not self._update_counted and self.run.updates is not None:
             self._update_counted = True
             self.run.updates += 1
@@ -866,7 +864,7 @@ class StepLifecycle:
     def _on_optimizer_step(
         self, optimizer: torch.optim.Optimizer, args: Any = (), kwargs: Any = None
     ) -> tuple[Any, Any] | None:
-        """torch's optimizers call their closure before they write, so the copy may overlap it."""
+        """The step pre-hook.  A snapshot may overlap a closure, which torch runs first."""
         closure: Any = kwargs.get("closure") if self.overlap_closures and kwargs else None
         torchs = type(optimizer).__module__.startswith("torch.optim.")
         overlaps = closure is not None and torchs and not isinstance(optimizer, torch.optim.LBFGS)

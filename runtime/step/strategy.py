@@ -14,7 +14,7 @@ from ftrain.runtime.step.batch import Batch, BatchPolicy
 
 
 class StopRequested(Exception):
-    """From a strategy to the lifecycle: stop with the state of the newest step boundary."""
+    """Raised by a strategy to stop the run with the state of the newest step boundary."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +85,7 @@ class ReplicaStrategy:
         return {}
 
     def join(self, saved: Mapping[str, Any]) -> None:
-        """Join the other groups; ``saved`` is the restored :meth:`state`.
-
-        Raises RunEndedError if they have finished the run without this group.
-        """
+        """Join with the restored :meth:`state`; RunEndedError if the others have finished."""
 
     def request_end(self) -> None:
         """Ask all groups to end the run early.  At the boundary where they learn of it, each
@@ -105,13 +102,13 @@ class ReplicaStrategy:
         return {"end": [str(self._run_terms), ended]} if ended or self._end_requested else {}
 
     def _load_own_end(self, saved: Mapping[str, Any]) -> None:
-        """A trainer that has paused in an earlier launch continues."""
+        """Restore an early end, unless a trainer that paused in an earlier launch continues."""
         objects = self._context.run.training.objects.values()
         if not any(getattr(one, "__dict__", {}).get("ftrain_continues") for one in objects):
             self._load_end(saved)
 
     def _load_end(self, saved: Mapping[str, Any]) -> None:
-        """A run whose limits have changed since continues."""
+        """Restore an early end, unless the run's limits have changed since."""
         terms, ended = saved.get("end", ("", False))
         if terms == str(self._run_terms):
             self._end_requested = True

@@ -37,7 +37,7 @@ class _Seen:
 
 
 class UnregisteredOptimizers:
-    """Calls the lifecycle's optimizer hooks, ``before`` and ``after``, for those optimizers."""
+    """Calls the lifecycle's hooks, ``before`` and ``after``, for unregistered optimizers."""
 
     def __init__(
         self, lifecycle: StepControl, before: Callable[..., Any], after: Callable[..., None]
@@ -90,8 +90,8 @@ class UnregisteredOptimizers:
         return _Seen(reference, len(optimizer.param_groups), trained)
 
     def _takes_over(self, seen: _Seen) -> bool:
-        """False for one with parameters of its own, such as a probe's, while the registered ones
-        are in use: a snapshot after its step could fall in the middle of their accumulation."""
+        """Whether its steps count as updates.  With separate parameters, as a probe's, not while
+        registered optimizers are in use: a snapshot could fall inside their accumulation."""
         lifecycle = self._lifecycle
         registered = lifecycle.run.training.optimizer_parameters()
         if not seen.trained.isdisjoint(map(id, registered)):
@@ -106,7 +106,7 @@ class UnregisteredOptimizers:
 
 
 def _install_hooks() -> None:
-    """They stay for the life of the process: a script need not close its Session."""
+    """Hook all optimizers for the life of the process: a script need not close its Session."""
 
     def before(optimizer: Optimizer, *arguments: Any) -> Any:
         watch = _current and _current()

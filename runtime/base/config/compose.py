@@ -188,7 +188,7 @@ def _check_assignment(
 
 
 def _parse_value(key: str, text: str) -> Any:
-    """Text stays text: launch.tee=0:1,1:3 is no sweep, and launch.run_id=007 is no number."""
+    """Parse a value.  Text stays text: tee=0:1,1:3 is no sweep, and run_id=007 is no number."""
     hint = known_keys().get(key, list if text.startswith(("[", "{")) else str)
     hint = str if hint == str | None and text != "null" else hint
     quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
@@ -225,7 +225,7 @@ def _interpolated(config: DictConfig) -> dict[str, Any]:
 
 
 def _check_interpolations(tree: Any) -> None:
-    """OmegaConf caches no lookup, so a few lines that each repeat the last would take hours."""
+    """Limit the lookups: OmegaConf caches none, so a few nested repeats could take hours."""
     nodes, lookups = dict(walk(tree)), 0
     for start in known_keys():
         pending = [start]
@@ -245,7 +245,7 @@ def _check_interpolations(tree: Any) -> None:
 
 
 def _check_not_empty(key: str, text: str, name: str, target: str, nodes: dict[str, Any]) -> None:
-    """OmegaConf would put the word None into a path."""
+    """Refuse to interpolate a null into text: OmegaConf would put the word None into a path."""
     empty = nodes.get(target, nodes.get(target.rpartition(".")[0], "")) is None
     if empty and f"${{{name}}}" in text and text != f"${{{name}}}":
         raise ConfigError(f"{key} uses {target}, which has no value: give it one")

@@ -23,7 +23,7 @@ _ETCD_ENDPOINT = re.compile(r"(?:(https?)://)?((?:[\w.-]+|\[[\w:.%]+\])(?::[0-9]
 
 
 def expand_short_forms(tree: dict[str, Any], ranks: Callable[[str, str], int]) -> None:
-    """Replace them in a converted tree. ``ranks`` is called as :func:`count_ranks`.
+    """Expand the short forms in a converted tree. ``ranks`` is called as :func:`count_ranks`.
 
     Raises ConfigError. Values of a wrong type are left for validation to report.
     """
@@ -108,7 +108,7 @@ def _etcd_endpoints(store: dict[str, Any]) -> str:
 
 
 def _device_count(module: str) -> int:
-    """Asks in another process, because torch takes long to import."""
+    """Count the devices of ``torch.<module>`` in a subprocess, as torch is slow to import."""
     if not any(Path(name).exists() for name in (*_GPU_FILES, *_OTHER_ACCELERATOR_FILES)):
         return 0
     question = f"import torch; m = torch.{module}; print(m.is_available() and m.device_count())"

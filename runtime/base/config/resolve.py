@@ -457,7 +457,7 @@ def _check_resume(config: FtrainConfig) -> None:
 
 
 def _with_start_over(config: FtrainConfig, overrides: Sequence[str]) -> FtrainConfig:
-    """``--max-restarts 3`` is explicit too.  In a file it is not: ``--cfg job`` writes it."""
+    """Let a max_restarts override allow starting over; not a file, as ``--cfg job`` sets it."""
     launch = config.launch
     is_set = any(one.lstrip("+").startswith("launch.max_restarts=") for one in overrides)
     if launch.start_over == "auto" and is_set and not launch.may_start_over:

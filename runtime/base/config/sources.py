@@ -21,7 +21,7 @@ class UserConfig:
 
 
 def locate(directories: Sequence[str], name: str) -> UserConfig:
-    """Without directories, ``name`` is a path, and the file's directory is searched for groups."""
+    """Find the config.  Without directories, ``name`` is a path, and its folder has the groups."""
     found = [Path(os.path.expanduser(directory)) for directory in directories]
     path = Path(os.path.expanduser(name))
     if name and not found and os.path.isdir(path):

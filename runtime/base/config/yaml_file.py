@@ -41,7 +41,7 @@ class Document:
 
 
 def read_document(path: Path) -> Document:
-    """Raises ConfigError with the file and the line."""
+    """Parse a config file; raises ConfigError with the file and the line."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)

@@ -68,14 +68,13 @@ class Patches(ExitStack):
 
 
 def wrap_with(patches: Patches, owner: type, name: str, make: Callable[[_Call], _Call]) -> None:
-    """Replace a method by ``make(original)``, which guards its own code, where the frames of
-    :meth:`Patches.wrap` cost too much."""
+    """Replace a method by ``make(original)``: cheaper than :meth:`Patches.wrap`, but unguarded."""
     original = getattr(owner, name)
     patches.replace(owner, name, functools.update_wrapper(make(original), original))
 
 
 class _OfOneObject(functools.partial[Any]):
-    """Pickled or copied with its object, it becomes the copy's own method."""
+    """One object's wrapper.  A pickle or copy of the object gets its own method instead."""
 
     place: tuple[Any, str]
 
@@ -84,7 +83,7 @@ class _OfOneObject(functools.partial[Any]):
 
 
 def _restore(owner: Any, name: str, value: Any, before: Any) -> None:
-    """In any order: a wrapper that another one covers goes when that one does."""
+    """Undo a patch, in any order: a wrapper under another one is removed with that one."""
     if vars(owner).get(name) is value:
         while (undone := getattr(before, "_ftrain_undone", None)) and undone[0] is before:
             before = undone[1]

@@ -33,7 +33,7 @@ def disable(keys: Iterable[str]) -> None:
 
 
 def is_on(feature: Feature) -> bool:
-    """Always true of a feature that is not optional."""
+    """Whether the feature is on, which a required feature always is."""
     return feature.key not in _off
 
 
@@ -66,7 +66,7 @@ def guarded(feature: Feature) -> Callable[[Callable[_P, _R]], Callable[_P, _R | 
 
 
 def shielded(feature: Feature, around: _Call) -> _Call:
-    """For ``around(original, ...)``.  Whatever becomes of an optional feature, the caller gets the
+    """Guard ``around(original, ...)``: if an optional feature fails, the caller still gets the
     result or the error of ``original``, which is not called a second time."""
 
     def call(original: _Call, /, *args: Any, **kwargs: Any) -> Any:
@@ -99,7 +99,7 @@ def shielded(feature: Feature, around: _Call) -> _Call:
 
 
 def with_own_code(function: Callable[_P, _R]) -> Callable[_P, _R]:
-    """``torch.compile`` keeps its graphs and its decisions by code object, which closures share."""
+    """Give a closure its own code object, by which ``torch.compile`` keys graphs and decisions."""
     function.__code__ = function.__code__.replace()
     return function
 
@@ -119,7 +119,7 @@ def _absorb(feature: Feature, error: Exception) -> bool:
 
 
 def _is_for_the_script(error: Exception) -> bool:
-    """A finding, a failure of the job, or an error from one of the script's signal handlers."""
+    """Whether ``error`` is a finding, a job failure, or from a signal handler of the script."""
     if isinstance(error, NumericsError | UsageError | InjectedFault):
         return True
     if classify_exception(error) in (ErrorClass.PEER, ErrorClass.DEVICE):
@@ -132,7 +132,7 @@ def _is_for_the_script(error: Exception) -> bool:
 
 
 def _warn(feature: Feature, error: Exception) -> None:
-    """Of the ranks of a generation, the one that creates the file with the traceback warns."""
+    """Warn of a failed feature: per generation, only the rank that creates the traceback file."""
     environment, details = rank_environment(), ""
     if (context := environment.context) is not None:
         path = Path(context.run_dir, "state", f"failed-{feature.key}-{context.epoch}.txt")

@@ -35,12 +35,12 @@ _OF_THE_PROCESS = re.compile(
 
 
 def summarize(data: Any) -> dict[str, Any]:
-    """Of the datasets in ``Session(data=data)``; empty if there are only streams, or none."""
+    """Summarize the datasets in ``Session(data=data)``; empty if it has only streams, or none."""
     return summarize_datasets(datasets_of(data))
 
 
 def summarize_datasets(datasets: list[Any]) -> dict[str, Any]:
-    """As :func:`summarize`."""
+    """The sample count and digest of the datasets that have a length; empty if none has."""
     found = [(one, size) for one in datasets if (size := _size(one)) is not None]
     if not found:
         return {}
@@ -80,7 +80,7 @@ def has_subset(data: Any) -> bool:
 
 
 def datasets_of(data: Any) -> list[Any]:
-    """Those that ``Session(data=data)`` reads."""
+    """The datasets that ``Session(data=data)`` reads."""
     if type(data) in (list, tuple) or isinstance(data, torch.Tensor | np.ndarray | Dataset):
         return [data]
     return [one.dataset for one in DataParts(data).parts.values() if isinstance(one, DataLoader)]
@@ -107,9 +107,8 @@ def _from_hugging_face(value: Any) -> bool:
 class _Sampler:
     """Yields a few values of nested containers, as bytes.
 
-    Args:
-        by_row: read a Hugging Face dataset in the order of its samples, and not as it is stored.
-            A shuffled one is a table with indices, but its saved copy is a reordered table.
+    ``by_row``: read a Hugging Face dataset in sample order, not as stored.  A shuffled one is a
+    table with indices, but its saved copy is a reordered table.
     """
 
     def __init__(self, *, by_row: bool) -> None:
@@ -154,7 +153,7 @@ class _Sampler:
 
 
 class _SourceSampler(_Sampler):
-    """Also reads mappings, data frames, and a few bytes of the files that paths name."""
+    """A sampler that also reads mappings, data frames, and a few bytes of named files."""
 
     def __init__(self) -> None:
         super().__init__(by_row=True)
@@ -218,7 +217,7 @@ def _items(value: Any, is_dataset: bool) -> list[Any]:
 
 
 def _holds_samples(value: Any, size: int) -> bool:
-    """Settings, counters and empty caches do not."""
+    """Whether an attribute may hold ``size`` samples, unlike a setting, counter or empty cache."""
     if isinstance(value, torch.Tensor):
         return value.numel() >= size
     if isinstance(value, np.ndarray):

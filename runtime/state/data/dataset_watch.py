@@ -15,10 +15,8 @@ from ftrain.runtime.state.data.position import DataPosition
 class DatasetWatch:
     """Compares the data, as the script's set-up left it, with that of a restored snapshot.
 
-    Args:
-        objects: those registered with the Session, of which some may be parts of the data.
-        stage: ``checkpoint.data_stage``.  Snapshots hold their stage, so the data starts anew only
-            after one of a lower stage, however often the ranks restart.
+    The Session's ``objects`` may include parts of the data.  The data starts anew only after a
+    snapshot of a lower ``stage`` (``checkpoint.data_stage``), however often the ranks restart.
     """
 
     def __init__(self, position: DataPosition, objects: Mapping[str, Any], stage: int) -> None:
@@ -32,7 +30,7 @@ class DatasetWatch:
             self._initial = encode_tree([position.state(), [o.state_dict() for o in self._parts]])
 
     def state(self) -> dict[str, Any]:
-        """For a snapshot."""
+        """The dataset summary and the data stage, to store in a snapshot."""
         return {**self._summary, "stage": self._stage}
 
     def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> bool:
@@ -76,7 +74,7 @@ class DatasetWatch:
 
 
 def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Between two summaries, completing "the dataset ..."; empty if none is known."""
+    """How two summaries differ, completing "the dataset ..."; empty if no difference is known."""
     if "samples" not in saved or "samples" not in now:
         return ""
     if saved["samples"] != now["samples"]:

@@ -98,7 +98,7 @@ class KeptChanges:
         return encode_tree(self._changes | {number: change}) if change else self._encoded
 
     def look(self) -> None:
-        """What the iterator itself has changed so far needs no record: a replay repeats it."""
+        """Take the live values as the baseline: a replay repeats the iterator's own changes."""
         kept = self._kept
         self._seen = {name: (kept.get(name), kept.encoded(name)) for name in kept.in_rank}
 

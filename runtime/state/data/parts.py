@@ -39,11 +39,8 @@ _ATTRIBUTE_ITEMS_MAX = 100_000  # a changed attribute is part of every snapshot
 class DataParts:
     """Everything nested in ``data``, named by attribute path.
 
-    An object's ``state_dict`` is the authority for what is inside it, so that of a nested object is
-    not called.  torchdata's loader is the exception: between epochs its state is not used.
-
-    Args:
-        root_state: whether to use the ``state_dict`` of ``data`` itself.
+    Only outermost ``state_dict`` methods are called, and that of ``data`` only with ``root_state``.
+    torchdata's loader does not hide those inside it: between epochs its state is not used.
     """
 
     def __init__(self, data: Any, *, root_state: bool = True) -> None:
@@ -163,7 +160,7 @@ class DataParts:
         return any(library.collective for library in self.libraries.values())
 
     def reason(self, kind: Literal["slow", "inexact", "unrepeatable"]) -> str:
-        """That attribute of the first :class:`LibraryState` that has it set; else ""."""
+        """The first nonempty warning text of this ``kind`` among the libraries; else ""."""
         return next(filter(None, (getattr(one, kind) for one in self.libraries.values())), "")
 
     # ---- samplers and streams without state_dict
@@ -260,8 +257,7 @@ def has_state(part: Any) -> bool:
 
 
 def _starts_afresh(loader: Any) -> bool:
-    """Whether a stateful loader's next iterator is independent of its state; torchdata's loader
-    takes an empty state to mean that."""
+    """Whether torchdata's loader starts its next iterator afresh, as with an empty state."""
     if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
         return False
     running = loader.persistent_workers and loader._iterator is not None
@@ -310,7 +306,7 @@ def _decides_order(part: Any) -> bool:
 
 
 def _is_counter_or_indices(value: Any) -> bool:
-    """Flags, None and empty containers are not: they often guard lazily opened resources."""
+    """Whether to save it.  Not flags, None or empty containers: they often guard lazy opens."""
     pending, items = [value], 0
     while pending and items <= _ATTRIBUTE_ITEMS_MAX:
         one = pending.pop()

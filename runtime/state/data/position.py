@@ -141,10 +141,7 @@ class DataPosition:
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        """Go to a position; the next batch is the one that followed it.
-
-        If the number of ranks or the batch size has changed, the rest of the epoch is resharded.
-        """
+        """Go to a saved position, resharding its epoch for a new world size or batch size."""
         self.epoch, self.index, self.seed = state["epoch"], state["index"], state["seed"]
         self._iterator = self._recorded = self._began = None
         self._announced = False
@@ -169,8 +166,7 @@ class DataPosition:
             self._stretch = self._resume(Stretch.of(dealt), dealt["consumed"])
 
     def adopt(self, batches: int) -> str:
-        """Continue after ``batches`` that the script drew without a Session.  Returns how, as the
-        end of a message."""
+        """Continue after ``batches`` drawn without a Session; returns a notice's ending."""
         if self.data is None:
             return ""
         if length := _length(self.data):
@@ -271,20 +267,18 @@ class DataPosition:
         return False
 
     def terms(self) -> dict[str, int]:
-        """What has to be equal in all replica groups for an epoch to be dealt out to them."""
+        """The settings that must match in all replica groups to shard an epoch over them."""
         return {}
 
     def deal(self, groups: int, group: int, quota: int) -> None:
-        """Have what is left of the epoch dealt out to ``groups`` replica groups, of which this is
-        ``group``, if the order of its samples is known: an epoch is then that of all groups
-        together.  Otherwise each goes on with what its data yields.
+        """Shard the rest of the epoch over ``groups`` replica groups, if its order is known.
 
-        Args:
-            quota: batches that the groups take together in a round, each as often as that needs.
+        Otherwise each group keeps reading its own data.  ``quota``: the batches that all groups
+        take together in a round, in as many passes as that needs.
         """
 
     def deal_samples(self, batches: Sequence[int], group: int) -> None:
-        """As :meth:`deal`, for groups whose :meth:`group_batch` is given and may differ."""
+        """Shard like :meth:`deal`, over groups whose batch sizes, ``batches``, may differ."""
 
     def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
         """After :meth:`deal_samples`: groups draw only in their turns; see :class:`Turns`."""
@@ -310,11 +304,9 @@ class DataPosition:
         return _batch_size(self.data) * self._place[1]
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
-        """Nothing came of some batches: deal them out again.  False where it is not known what was
-        in them.
+        """Requeue batches that were not trained on; False if their samples are unknown.
 
-        Args:
-            drawn: which group drew each, and how many batches before the newest one.
+        ``drawn``: which group drew each, and how many batches before the newest one.
         """
         return False
 
@@ -332,14 +324,11 @@ class DataPosition:
         return self.offset + batches < self._length[1]  # one to spare, for a resharded epoch
 
     def _known_length(self) -> int:
-        """Of an epoch in batches; 0 unless it can be asked without running the script's code."""
+        """The epoch's length in batches; 0 if asking for it could run the script's code."""
         return len(self.data) if type(self.data) in (list, tuple, range) else 0
 
     def next(self, draw: Callable[[], Any] | None = None) -> Any:
-        """The next batch, across epochs; ``draw`` takes the place of :meth:`next_in_epoch`.
-
-        Raises :class:`StopIteration` when the data has no batch at all.
-        """
+        """The next batch across epochs, by ``draw`` if given; StopIteration if there is none."""
         draw = draw or self.next_in_epoch
         try:
             return draw()
@@ -549,7 +538,7 @@ class DataPosition:
         return Stretch(self._world_size, _batch_size(self.data))
 
     def _resume(self, before: Stretch, consumed: int) -> Stretch:
-        """Where the epoch stands today that all ranks drew ``consumed`` samples of."""
+        """The stretch that continues ``before`` after all ranks drew ``consumed`` samples."""
         now = self._fresh()
         if before.same_layout(now):
             return before
@@ -561,7 +550,7 @@ class DataPosition:
         return stretch.start + (self.index - stretch.since) * stretch.batch * stretch.world
 
     def _warn(self, why: str) -> None:
-        """Once, and not by every rank."""
+        """Warn on rank 0 that samples may be repeated or left out."""
         if self._rank == 0:
             warnings.warn(
                 f"samples of this epoch may be drawn again or be left out: {why}",
@@ -931,10 +920,7 @@ class StatefulPosition(DataPosition):
 def open_data(
     data: Any, seed: int | None, rank_pid: int, *, rank: int = 0, world_size: int = 1
 ) -> DataPosition:
-    """The position that fits ``data``: a loader, any iterable, or None for steps without batches.
-
-    Raises SessionError for data that can't be resumed.
-    """
+    """The position for a loader, any iterable or None; SessionError if it can't be resumed."""
     if data is not None and not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
         raise SessionError(
             f"Session(data=...) got a {type(data).__name__}, which can't be iterated: pass a "

@@ -186,7 +186,7 @@ class RecordedIterator:
         return last is None or self._reproduced(count, last)
 
     def _after_reset(self, count: int, last: Mapping[str, Any]) -> bool:
-        """For a cursor that every new iterator resets, unless it was just loaded."""
+        """Replay for a cursor that every new iterator resets, unless it was just loaded."""
         self._reopen(self._first, self._start["states"])
         next(self._iterator, None)
         self._reopen(self._first, {})

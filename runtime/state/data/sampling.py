@@ -47,20 +47,13 @@ class Order:
     shuffle: int | bytes | None  # seed or generator state of the permutation; None: unshuffled
 
     def deal(self, start: int, world: int, rank: int, drop_last: bool) -> list[int]:
-        """The samples that ``rank`` gets of those from ``start`` on.
-
-        They are made to divide as DistributedSampler does it: the epoch's first ones are added,
-        or with ``drop_last`` the last ones left out.
-        """
+        """The samples of ``rank`` from ``start`` on, padded or cut as DistributedSampler does."""
         count = share(self.length - start, world, drop_last)
         return self._samples((torch.arange(count) * world + (start + rank)) % self.length)
 
     def lease(self, stretch: Stretch, rank: int, drop_last: bool, size: int = 0) -> list[int]:
-        """The samples that ``rank`` gets batch by batch of what is left: in every pass each rank
-        takes the next batch, so whose one comes to nothing changes nobody else's.
-
-        ``size``: of this rank's batches, if it differs from the stretch's.
-        """
+        """The remaining samples of ``rank``, sharded by whole batches so that a lost batch changes
+        no other rank's.  ``size``: this rank's batch size, if not the stretch's."""
         again, batch = stretch.again, stretch.batch
         left = len(again) + self.length - stretch.start
         rounds = share(left, stretch.quota * batch, drop_last)
@@ -73,7 +66,7 @@ class Order:
         return self._samples(places)
 
     def samples(self) -> torch.Tensor:
-        """All of them, in this order."""
+        """All sample indices, in this order."""
         if self.shuffle is None:
             return torch.arange(self.length)
         return torch.randperm(self.length, generator=_generator(self.shuffle))
@@ -109,8 +102,8 @@ class Stretch:
 
     @property
     def _takers(self) -> int:
-        """Ranks, the first ones, that take a batch of their own in a round's first pass; the others
-        draw one that is somebody's already."""
+        """How many ranks, from rank 0 on, get a batch of their own in a round's first pass; the
+        others repeat another rank's."""
         return self.world - self.passes * self.world + self.quota
 
     def batches_of(self, rank: int, draws: torch.Tensor) -> torch.Tensor:
@@ -123,7 +116,7 @@ class Stretch:
         return rounds * self.quota + before + rank
 
     def record(self) -> dict[str, Any]:
-        """As a value that can be captured."""
+        """The stretch as plain values, for a snapshot."""
         order = self.order
         return {
             "world": self.world,
@@ -137,7 +130,7 @@ class Stretch:
 
     @classmethod
     def of(cls, record: dict[str, Any]) -> Stretch:
-        """What :meth:`record` returned; it may have more entries."""
+        """Rebuild a stretch from its :meth:`record`, ignoring further entries."""
         order = record["order"]
         return cls(
             world=record["world"],
@@ -150,7 +143,7 @@ class Stretch:
         )
 
     def same_layout(self, other: Stretch) -> bool:
-        """Whether as many ranks draw as many batches as large."""
+        """Whether both have the same number of ranks, batch size and batches per round."""
         own = (self.world, self.batch, self.quota)
         return own == (other.world, other.batch, other.quota)
 
@@ -174,8 +167,8 @@ class Stretch:
         return self.again[drawn:], start
 
     def leased(self, rank: int, index: int) -> tuple[int, ...]:
-        """Places of the order that one rank was leased as the batch before ``index``; none if that
-        is not of this stretch, or was not its own."""
+        """The positions in the order of the batch that ``rank`` drew before ``index``; empty if it
+        predates this stretch, or repeated another rank's."""
         draw = index - self.since - 1
         if draw < 0 or (rank >= self._takers and draw % self.passes == 0):
             return ()
@@ -211,14 +204,10 @@ class _Seat:
 
 
 class ResumableSampler:
-    """Stands in for a loader's (batch) sampler inside the loader's iterator.  It can start in the
-    middle of an epoch, also under another layout.
+    """Replaces a loader's sampler in its iterator, to start mid-epoch, also under another layout.
 
-    Args:
-        inner: the loader's own batch sampler, or its sampler.
-        seed: what the seeds of batches follow from.
-        batched: ``inner`` is the loader's batch sampler.
-        world_size: ranks that share the samples, where ``inner`` does not tell.
+    ``inner`` is that sampler, a batch sampler if ``batched``.  Batch seeds derive from ``seed``.
+    ``world_size`` ranks share the samples, unless ``inner`` tells otherwise.
     """
 
     def __init__(self, inner: Any, seed: int, batched: bool, world_size: int = 1) -> None:
@@ -241,7 +230,7 @@ class ResumableSampler:
         return len(self.inner)
 
     def known_length(self) -> int:
-        """0 with a sampler of the script's own, whose ``len()`` may be a guess, or have effects."""
+        """The length, or 0 for a custom sampler, whose ``len()`` may guess or have effects."""
         samplers = (*self.chain, *_chain(getattr(self.inner, "batch_sampler", None)))
         libraries = {type(one).__module__.partition(".")[0] for one in samplers}
         try:
@@ -251,8 +240,8 @@ class ResumableSampler:
 
     @property
     def seat(self) -> tuple[int, int] | None:
-        """To how many ranks the user's sampler deals out, and which of them this is; None: that is
-        its own affair.  Ranks that share a batch, as with tensor parallelism, are one."""
+        """The user's sampler's number of shards, and this rank's shard; None if unknown.  Ranks
+        that share a batch, as with tensor parallelism, count as one."""
         return (self._seat.world, self._seat.rank) if self._seat is not None else None
 
     @property
@@ -320,8 +309,7 @@ class ResumableSampler:
         return stretch.start - len(stretch.again) + drawn * stretch.world
 
     def give_back(self, stretch: Stretch, index: int, drawn: Sequence[tuple[int, int]]) -> Stretch:
-        """The stretch when nothing came of some batches: the rank that drew each, and how many
-        batches before the newest one at ``index``."""
+        """The stretch at ``index`` with ``drawn`` requeued: (rank, batches before the newest)."""
         if stretch.order is None or self._seat is None:
             return stretch
         again, start = stretch.left(index)

@@ -36,9 +36,7 @@ _ONE_ORDER = (
 class WrappedPosition(DataPosition):
     """Position in ``data``, which yields one batch for each batch of ``loader``.
 
-    Args:
-        loader: None if there are several, or if their batches and those of ``data`` don't match.
-        batch_size: samples per batch and rank; 1 if unknown.
+    ``loader`` is None if no single one matches so.  ``batch_size`` is per rank, and 1 if unknown.
     """
 
     def __init__(
@@ -202,7 +200,7 @@ class WrappedPosition(DataPosition):
 
 
 class _Replay(RecordedIterator):
-    """Before a full replay it tries one with a gap, or the cursor of data that is prefetched."""
+    """Tries a replay with a gap, or the cursor of prefetched data, before a full replay."""
 
     def __init__(self, position: WrappedPosition, parts: DataParts, may_skip: bool) -> None:
         super().__init__(
@@ -215,7 +213,7 @@ class _Replay(RecordedIterator):
         self._position, self._may_skip = position, may_skip
 
     def record(self, consumed: int) -> dict[str, Any]:
-        """With the draw that prefetched the last consumed item, if that has moved a cursor."""
+        """The record, plus the draw that prefetched the last item, if that moved a cursor."""
         record, position = super().record(consumed), self._position
         earlier = self._draws.get(consumed - 2)
         if position.prefetches and not position.collective and earlier and earlier["after"]:

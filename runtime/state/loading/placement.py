@@ -62,12 +62,12 @@ class Target:
 
     @staticmethod
     def of(tensor: StateTensor) -> Target:
-        """Nothing of it is there."""
+        """Create an unfilled target for ``tensor``."""
         return Target(tensor, item_bytes(tensor.dtype))
 
     @property
     def whole(self) -> bool:
-        """Whether everything is there."""
+        """Whether no byte of the tensor is missing."""
         if len(self.gaps) == 1 and self.box in self.gaps:  # the common case: laid out as it was
             return not self.gaps[self.box]
         return self.covered and not any(self.gaps.values())
@@ -80,7 +80,7 @@ class Target:
 
     @property
     def missing_bytes(self) -> int:
-        """How much is missing, if shards are not counted that nobody has met."""
+        """The bytes that are missing: gaps in the known shards, and what no such shard covers."""
         known = sum(common.volume for box in self.gaps if (common := box.intersection(self.box)))
         gaps = sum(stop - start for spans in self.gaps.values() for start, stop in spans)
         return (self.box.volume - known) * self.item + gaps
@@ -98,8 +98,7 @@ class Target:
         return gaps
 
     def claim(self, piece: Piece) -> list[Span]:
-        """What of a piece's bytes is missing here, which nobody else is given from now on: bytes
-        that were compared in place must not be written to again."""
+        """Reserve and return a piece's missing bytes, so verified bytes are never rewritten."""
         box = piece.segment.box
         gaps = self._gaps_in(box)
         wanted = (piece.start, piece.start + piece.nbytes)
@@ -110,7 +109,7 @@ class Target:
         return _common(gaps, wanted)
 
     def give_back(self, box: Box, span: Span) -> None:
-        """What was claimed is damaged there: it is missing as before."""
+        """Mark a claimed span as damaged, and as missing again."""
         self.gaps[box].append(span)
         self.broken.setdefault(box, []).append(span)
 
@@ -119,12 +118,11 @@ class Target:
         return bool(self.broken) and bool(_common(self.broken.get(box, ()), span))
 
     def copies(self, box: Box, span: Span) -> list[Copy]:
-        """How the bytes ``span`` of a shard get here."""
+        """The strided copies that bring the bytes ``span`` of a shard into this tensor."""
         return copies(box, span[0] // self.item, span[1] // self.item, self.box)
 
     def home(self, copy: Copy, first: int) -> Home | None:
-        """Where the bytes of a copy belong, if they can lie there as they lie in the shard; byte
-        ``first`` of the shard is the first one of the chunk."""
+        """The memory to read a copy straight into, or None; ``first`` as for :meth:`put`."""
         if self.memory is None or self.overlaps:
             return None
         if copy.source_strides != (1,) or copy.target_strides != (1,):
@@ -161,7 +159,7 @@ class Target:
             self.written.append((copy, digest_of(values.data)))
 
     def finish(self) -> None:
-        """Nothing more comes."""
+        """Write the contiguous copy, if one was needed, back to the live tensor."""
         if self.live.data_ptr() != self.tensor.tensor.data_ptr():
             with torch.no_grad():
                 self.tensor.tensor.copy_(self.live)

@@ -9,12 +9,8 @@ from ftrain.runtime.state.loading.barrier import RestoreBarrier
 
 
 class RestoreProgress:
-    """Counts, from zero, the bytes that one restore puts into live tensors.
-
-    Args:
-        page: None if nobody watches.
-        barrier: at which the other ranks wait for this one; None if none does.
-    """
+    """Counts the bytes that one restore puts into live tensors, from zero, and reports progress to
+    the agent's ``page`` and the other ranks' ``barrier``, if given."""
 
     def __init__(
         self, page: TelemetryPage | None = None, barrier: RestoreBarrier | None = None
@@ -25,11 +21,11 @@ class RestoreProgress:
         self._lock = threading.Lock()
 
     def expect(self, nbytes: int) -> None:
-        """So many bytes remain, whatever an earlier attempt has left unread."""
+        """Set the bytes that remain to be read, whatever an earlier attempt has left unread."""
         self._words[Word.RESTORE_TOTAL_BYTES] = self._words[Word.RESTORE_BYTES] + nbytes
 
     def advance(self, nbytes: int) -> None:
-        """So many more have been read; any thread may call it."""
+        """Count ``nbytes`` more as read; any thread may call it."""
         with self._lock:
             self._words[Word.RESTORE_BYTES] += nbytes
             self.barrier.report_progress()

@@ -30,7 +30,7 @@ class Written:
     digest: bytes
 
     def check(self, staging: Staging) -> None:
-        """Raises RestoreCheckError."""
+        """Read the region back; raises RestoreCheckError if its digest differs."""
         region, copy = self.flat, self.copy
         if copy.shape != region.shape:
             region = region[copy.target :].as_strided(copy.shape, copy.target_strides)

@@ -36,7 +36,7 @@ def batch_digest(batch: Any) -> int:
 
 
 def step_digest(batch: Any) -> int:
-    """As :func:`batch_digest`, but for comparisons within a launch only.
+    """A faster :func:`batch_digest`, for comparisons within a launch only.
 
     The usual batch is a few small tensors, whose bytes are hashed faster than they are sampled.
     """
@@ -67,7 +67,7 @@ def _is_unreadable(tensor: torch.Tensor) -> bool:
 
 
 def replay_digests(batch: Any) -> tuple[int, int]:
-    """Of all numbers and text in a batch's containers, and the :func:`batch_digest` of its objects.
+    """Digest the numbers and text in a batch's containers, and separately its other objects.
 
     Checkpoints hold both, so neither may change.  Tensors on a GPU count by their shape only.
     """
@@ -92,7 +92,7 @@ def replay_digests(batch: Any) -> tuple[int, int]:
 
 
 def full_digest(value: Any, depth: int = 0) -> str:
-    """Of all of a value's contents, also those on a GPU and in libraries' objects.
+    """Digest all of a value's contents, also those on a GPU and in libraries' objects.
 
     Unlike a walker it calls the value's methods, and ignores the order of keys and what is shared.
     """

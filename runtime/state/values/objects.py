@@ -30,7 +30,7 @@ _own_files: dict[str, bool] = {}
 
 
 class Identity:
-    """Equal for the same object, which it does not keep alive."""
+    """A weak reference that equals another one to the same object."""
 
     def __init__(self, value: object) -> None:
         self._reference = weakref.ref(value)
@@ -120,7 +120,7 @@ def module_of(kind: type) -> str:
 
 
 def class_name(kind: type) -> str:
-    """Its qualified name, without the module."""
+    """The class's qualified name, without the module."""
     return str(vars(type)["__qualname__"].__get__(kind))
 
 
@@ -135,7 +135,7 @@ def packages_of(kind: type) -> set[str]:
 
 
 def globals_of(module: Any) -> dict[str, Any]:
-    """Of a Python module.  A lazy one imports nothing."""
+    """A Python module's globals, read without triggering a lazy module's imports."""
     found: dict[str, Any] = vars(ModuleType)["__dict__"].__get__(module)
     return found
 

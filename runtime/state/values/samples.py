@@ -18,7 +18,7 @@ _PLAIN_CLASSES = (torch.Tensor, torch.nn.Parameter)
 
 
 class Sample:
-    """Has the values that ``tensors`` have now, in the current stream."""
+    """A sample of the values that ``tensors`` have now, in the current stream."""
 
     def __init__(self, tensors: Iterable[torch.Tensor], elements: int = ELEMENTS) -> None:
         groups: dict[object, list[torch.Tensor]] = defaultdict(list)
@@ -43,7 +43,7 @@ class Sample:
 
     @property
     def gpus(self) -> tuple[torch.device, ...]:
-        """Those that :meth:`of` waits for."""
+        """The GPUs that :meth:`of` waits for."""
         return self._arrived.gpus
 
     @property
@@ -62,12 +62,12 @@ class Sample:
 
 
 def has_memory(tensor: torch.Tensor) -> bool:
-    """False also for a view into a storage that was resized to 0, whose address is its offset."""
+    """Whether memory is allocated.  In a storage resized to 0, a view's address is its offset."""
     return tensor.data_ptr() > int(tensor.storage_offset()) * tensor.element_size()
 
 
 def _elements(tensor: torch.Tensor, limit: int) -> torch.Tensor | None:
-    """At most so many, in one dimension; None if its memory does not hold its values."""
+    """At most ``limit`` elements, flattened; None if the tensor's memory lacks its values."""
     if type(tensor) not in _PLAIN_CLASSES and is_wrapper(tensor := shard_of(tensor)):
         return None
     if not (is_plain(tensor) and (count := tensor.numel())) or tensor.is_mkldnn:

@@ -105,7 +105,7 @@ class Holds(Flag):
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """For one value."""
+    """How much a :class:`Walker` may read of one value."""
 
     items: int
     nbytes: int  # of strings, arrays and CPU tensors that are read whole
@@ -124,7 +124,7 @@ class Reading:
 
     @property
     def digest(self) -> int:
-        """Equal for equal values in any process.  It may wait for a GPU."""
+        """A digest that is equal for equal values in any process.  It may wait for a GPU."""
         if self.sample is None or self.span is None:
             return self.host_digest
         return xxhash.xxh3_64_intdigest(self.sample.of(self.span), self.host_digest)
@@ -135,7 +135,7 @@ class Reading:
         return self.sample is None or self.sample.ready
 
     def compare(self, later: Reading, *, wait: bool = True) -> Change:
-        """For two readings in one process.  Without ``wait``, a busy GPU makes it unknown."""
+        """Compare readings of one process.  Without ``wait``, a busy GPU makes it unknown."""
         if self.host_digest != later.host_digest or self.marks != later.marks:
             return Change.CHANGED
         if not (wait or (self.ready and later.ready)):
@@ -195,7 +195,7 @@ class Walker:
         return readings
 
     def views_of(self, value: Any) -> tuple[View, ...]:
-        """For a watch of all that a digest depends on, unless this follows code."""
+        """The views that let a watch see all that a digest covers, without ``follows_code``."""
         if id(value) in self._skipped:
             return ()
         reader = _known_reader(kind := type(value))
@@ -355,7 +355,7 @@ class Walker:
             self._reading.holds |= Holds.ITERATORS
 
     def _module(self, module: Module, depth: int) -> None:
-        """Its tensors don't use up the budget: a model has too many, and few enough."""
+        """Read a module.  Its tensors are exempt from the budget: too many for it, but cheap."""
         held, kind = self._unkept(id(module), attributes(module)), type(module)
         self._seen[id(module)] = module
         self._items += 1
@@ -397,7 +397,7 @@ class Walker:
             self._add(Globals(globals_of(value)), depth)
 
     def _namespace(self, value: Globals, depth: int) -> None:
-        """Names with a leading underscore are left out, as among the loop's variables."""
+        """Read a module's globals, except names with a leading underscore, as for the loop."""
         if id(held := value.variables) not in self._skipped and id(held) not in self._seen:
             public = {name: part for name, part in list(held.items()) if name[:1] != "_"}
             self._open(held, self._unkept(held.get("__name__"), public), depth)
@@ -492,7 +492,7 @@ CODE = (type, FunctionType, MethodType, functools.partial)
 
 
 def code_name(value: Any) -> str:
-    """Of one of :data:`CODE`."""
+    """The qualified name of a class, function or method; "" for a partial."""
     if issubclass(type(value), type):
         return class_name(value)
     function = value.__func__ if type(value) is MethodType else value
@@ -500,7 +500,7 @@ def code_name(value: Any) -> str:
 
 
 def view_method(method: MethodType) -> Collection[Any]:
-    """For a watch of its name."""
+    """View a method's function, which decides its name."""
     return (method.__func__,) if type(method.__func__) is FunctionType else ()
 
 

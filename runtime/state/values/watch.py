@@ -44,7 +44,7 @@ class UnwatchableError(Exception):
 
 
 class Watch:
-    """Of ``roots`` and the parts that ``views_of`` leads to.
+    """Detects changes to ``roots`` and the parts that ``views_of`` leads to.
 
     Make it before reading them, so that it notices what another thread changes meanwhile.
 
@@ -134,7 +134,7 @@ def is_watchable(value: Any, views_of: Callable[[Any], Iterable[View]], objects:
 
 
 def item_views(value: Any) -> tuple[View, ...]:
-    """For a built-in container's items and keys."""
+    """The views of a built-in container's items and keys."""
     if items(value, 0)[0] > _ITEMS_MAX:
         raise UnwatchableError
     if issubclass(kind := type(value), dict):
@@ -147,7 +147,7 @@ def _view_items(value: Any) -> Collection[Any]:
 
 
 def view_attributes(value: Any) -> Collection[Any]:
-    """With the object's class."""
+    """View an object's class, and the names and values of its attributes."""
     held = attributes(value)
     return (type(value), *held, *held.values())
 
@@ -158,13 +158,13 @@ def view_module(module: Any) -> Collection[Any]:
 
 
 def view_class(kind: type) -> Collection[Any]:
-    """Its bases, and what it defines itself."""
+    """View a class's bases, and what it defines itself."""
     members = class_members(kind)
     return (*classes(kind), *members, *members.values())
 
 
 def view_function(function: FunctionType) -> Collection[Any]:
-    """What it holds.  Each kind of part follows its holder, so that none passes for another."""
+    """View a function's parts.  Each kind follows its holder, so that none passes for another."""
     variables, defaults = function.__globals__, function.__defaults__
     parts = [function.__code__, variables, variables.get("__name__"), *(defaults or ())]
     for held in (function.__dict__, function.__kwdefaults__):
@@ -187,14 +187,11 @@ class Run(Generic[_T]):
 
 
 class Runs(Generic[_T]):
-    """Results for a sequence that is gone through again and again.  Its items have unique keys.
+    """Caches results for runs of uniquely keyed items in a sequence that is read repeatedly.
 
-    A run that has changed is replaced by shorter ones, and at last by none.  So a few items that
-    change all the time don't spoil the others.  The first runs are the shortest, since they are
-    nearest to the loop.  None of this affects a result, only its cost.
-
-    Args:
-        once: there is only one pass, so it makes no runs.
+    A run that has changed is replaced by shorter ones, and at last by none, so a few volatile items
+    don't spoil the others.  The first runs are the shortest, since they are nearest to the loop.
+    This affects only the cost, never a result.  ``once``: there is one pass, so no runs are made.
     """
 
     def __init__(self, *, once: bool = False) -> None:
@@ -213,10 +210,7 @@ class Runs(Generic[_T]):
     def find(
         self, keys: list[Any], values: list[Any], start: int, holds: Callable[[Run[_T]], bool]
     ) -> tuple[Run[_T], list[Any]] | None:
-        """The unchanged run from ``start`` on, and its watch's parts.
-
-        ``holds``: whether all else that its result depends on is the same.
-        """
+        """The run at ``start`` and its watched parts, if it is unchanged and ``holds(run)``."""
         if (run := self._earlier.pop(keys[start], None)) is None:
             return None
         span = slice(start, start + len(run.keys))
@@ -240,7 +234,7 @@ class Runs(Generic[_T]):
         return stop
 
     def add(self, run: Run[_T]) -> None:
-        """For the next pass."""
+        """Keep ``run`` for the next pass."""
         self._runs[run.keys[0]] = run
 
 

@@ -172,11 +172,10 @@ class SnapshotBackend:
     def restore(
         self, state: TrainingState, progress: RestoreProgress | None = None
     ) -> dict[str, Any] | None:
-        """Put back what the formation's plan names; returns the small tree, None when fresh.
+        """Restore the planned state; returns its non-tensor part, or None for a new run.
 
-        Raises:
-            RestoreError: this version is damaged or gone; the next formation takes another one.
-            StateError: the version is not of this script's model, and no other one will be.
+        Raises RestoreError if it is damaged or gone, so that the next generation takes another,
+        and StateError if the run is of another model.
         """
         self._topology = state.topology()
         plan = self._context.formation.restore
@@ -207,7 +206,7 @@ class SnapshotBackend:
         return sealed.issuperset(self._group.local_ranks)
 
     def reload(self, state: TrainingState, step: int) -> dict[str, Any]:
-        """As :meth:`restore`, for a snapshot that this node :meth:`holds`."""
+        """Restore the snapshot of ``step`` that this node :meth:`holds`; see :meth:`restore`."""
         self.barrier()
         version = VersionId(self.epoch, step)
         plan = RestorePlan(RestoreLevel.MEMORY, version, sources=(self._context.node,))
@@ -277,7 +276,7 @@ class SnapshotBackend:
         return small
 
     def _pin(self, slot: memoryview) -> PageLock:
-        """Only for state on a GPU: offloaded state gains nothing from it."""
+        """Pin a slot's memory if the state is on a GPU: offloaded state gains nothing."""
         return pin_or_warn(slot, gpus_of(self._newest), self._note)
 
     def _show_progress(self, restoring: RestoreProgress | None = None) -> None:
@@ -317,11 +316,10 @@ class SnapshotBackend:
         last: bool,
         copied_step_s: float = 0.0,
     ) -> bool:
-        """Begin to capture the version at boundary ``step``; False: it is not its turn.
+        """Begin the snapshot of boundary ``step``; returns False if none is due.
 
-        ``copied_step_s``: how long a step takes, if other replica groups have the same state and
-        give it to who is lost; then only as many boundaries are captured as one has to go back to
-        when all are lost at once.
+        ``copied_step_s``: the step time, if other replica groups hold the same state.  Snapshots
+        are then rarer, because they are needed only when all groups are lost at once.
         """
         (decided_step, due), self._decided = self._decided, (-1, False)
         if last or decided_step != step:
@@ -391,7 +389,7 @@ class SnapshotBackend:
         self._engine.stop()
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
-        """Have room made for versions of these tensors, meanwhile."""
+        """Reserve memory for snapshots of these tensors, in the background."""
         self._engine.expect(tensors)
 
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
@@ -411,7 +409,7 @@ class SnapshotBackend:
         return self.quiet
 
     def barrier(self, step: int | None = None) -> None:
-        """To be called before the state is written to: by the update of ``step``, if given."""
+        """Wait until the state may be written to: by the update of ``step``, if given."""
         if step is not None:
             self.pacer.wait_for_parity(step)
         with timed(self.stalls if self._engine.busy else None):
@@ -424,11 +422,11 @@ class SnapshotBackend:
                 self._engine.drain(self._config.barrier_s_max)
 
     def finish(self) -> None:
-        """The loop is over."""
+        """Wait for the last snapshot at the end of the loop."""
         self.drain()
 
     def close(self) -> None:
-        """The capture thread stays: it may have to complete a dead rank's snapshot."""
+        """Drop the callback.  The capture thread stays, to complete a dead rank's snapshot."""
         self._engine.on_complete = lambda step, writer: None
 
     def disconnect(self) -> None:
@@ -437,10 +435,10 @@ class SnapshotBackend:
         self._client.close()
 
     def save(self) -> None:
-        """The agent reads the wish from the telemetry page."""
+        """Do nothing: the agent reads the checkpoint request from the telemetry page."""
 
     def stop_here(self, step: int) -> bool:
-        """Stops are agreed on through the telemetry page."""
+        """Return False: stops are agreed on through the telemetry page."""
         return False
 
     def stop(self, step: int) -> int:

@@ -110,50 +110,50 @@ class LocalSlots:
                 ) from None
 
     def begin(self, version: VersionId, wait_s: float | None = None) -> memoryview | None:
-        """The room."""
+        """The buffer for a new snapshot; None if none is reserved."""
         if self._map is None:
             return None
         self.image, self.held = memoryview(self._map), None
         return self.image
 
     def enter(self) -> None:
-        """Have GPUs copy to it at full speed; else its pages are taken when they are written to."""
+        """Pin the buffer for fast GPU copies; otherwise pages are allocated on first write."""
         if self._map is not None and self._lock is None:
             pin = partial(pin_or_warn, gpus=self.gpus, warn=self._note)
             self._lock = PinnedPieces(memoryview(self._map), pin)
             self._lock.pin_all()
 
     def close(self) -> None:
-        """Nothing is copied to it any more."""
+        """Unpin and drop the buffer."""
         if self._lock is not None:
             self._lock.release()
         self._lock = self._map = self.image = self.held = None
 
     def enter_more(self) -> bool:
-        """There is no other."""
+        """Return False: there is no further slot to prepare."""
         return False
 
     def begun(self, version: VersionId) -> None:
-        """Nobody has to know."""
+        """Do nothing: there is no snapshot manager to notify."""
 
     def sealed(self, version: VersionId, held: Held) -> None:
         """The image is complete."""
         self.held = held
 
     def fileno(self) -> int:
-        """Nobody ever asks anything."""
+        """Return -1: there is no connection to a snapshot manager."""
         return -1
 
     def poll(self) -> FinishRequest | None:
-        """Nobody ever asks anything."""
+        """Return None: no request to finish another rank's snapshot ever arrives."""
         return None
 
     def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
-        """Nobody ever asks anything."""
+        """Do nothing, since :meth:`poll` returns no request."""
 
 
 class Looks:
-    """At which boundaries the ranks ask each other: about once in ``_LOOK_EVERY_S``."""
+    """Schedules the ranks' votes on saving or stopping: about one in ``_LOOK_EVERY_S``."""
 
     def __init__(self, every_s: float) -> None:
         self._every_s = min(every_s, _LOOK_EVERY_S)
@@ -162,11 +162,11 @@ class Looks:
         self._at: tuple[int, float] | None = None  # step and time of the last one
 
     def due(self, step: int) -> bool:
-        """Whether this boundary is one of them; equal on all ranks."""
+        """Whether the ranks vote at boundary ``step``; equal on all ranks."""
         return step >= self._next
 
     def proposal(self, step: int, now_s: float) -> int:
-        """How many steps from here the next one should be; rank 0's counts."""
+        """Propose the number of steps until the next vote; rank 0's proposal is used."""
         steps = 1
         if self._at is not None and now_s > self._at[1]:
             per_s = (step - self._at[0]) / (now_s - self._at[1])
@@ -175,7 +175,7 @@ class Looks:
         return steps
 
     def agree(self, step: int, steps: int) -> None:
-        """What rank 0 proposed at this boundary."""
+        """Schedule the next vote ``steps`` after ``step``, as rank 0 has proposed."""
         self._steps, self._next = steps, step + steps
 
 
@@ -336,7 +336,7 @@ class StandaloneBackend:
             self._saved_step = step
 
     def _refuse_skips(self, step: int) -> None:
-        """Only a coordinator's restore plan makes ranks leave out batches."""
+        """Raise UsageError for planned skips without a launcher: they need its restore plan."""
         if self._environment.context is None and (skips := self._store.marks().skips_from(step)):
             ranges = " ".join(f"--skip {skip.step}:{skip.step + skip.count}" for skip in skips)
             raise UsageError(
@@ -350,12 +350,12 @@ class StandaloneBackend:
             self._tell(not_all_usable_text(self._store.directory, problems, step))
 
     def _tell(self, text: str) -> None:
-        """Say once what a launch says by itself."""
+        """Show a message on rank 0, unless there is a launcher, which reports it itself."""
         if self._environment.rank == 0 and self._environment.context is None:
             self._note(text)
 
     def _hold_versions(self) -> str:
-        """Be the only one who writes there; why that can't be. A launcher sees to it itself."""
+        """Lock the checkpoint directory, unless a launcher does; returns an error text, or ""."""
         if self._environment.rank or self._environment.context or not self._config.enabled:
             return ""
         path = os.path.realpath(self._store.directory)
@@ -370,7 +370,7 @@ class StandaloneBackend:
         return ""
 
     def _add_claims(self, launch: str) -> None:
-        """Other jobs' claims stay until the first checkpoint: this script may only read."""
+        """Add this job's claims.  Others stay until its first checkpoint: it may only read."""
         self._open_store(launch)
         if self._environment.rank == 0:
             # Scripts with a checkpoint.dir of their own may share the default run directory.
@@ -382,7 +382,7 @@ class StandaloneBackend:
         self._emptied = True
 
     def _claim_is_missing(self, now_s: float) -> bool:
-        """Looks now and then, and never waits long for the file system."""
+        """Whether a directory claim has gone.  Checks now and then, with a short timeout."""
         claims = self._claims
         if claims is None or now_s < self._claims_checked_s + MISSING_S:
             return False
@@ -474,24 +474,24 @@ class StandaloneBackend:
         return self._saved_step == step
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
-        """Room is made when a version is written."""
+        """Do nothing: memory is reserved when a checkpoint is written."""
 
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
         """All ranks call ``verify`` before they write a checkpoint; it raises NumericsError."""
         self._verify = verify
 
     def is_quiet(self) -> bool:
-        """Any boundary may have changed the statistics."""
+        """Return False: any boundary may have changed the statistics."""
         return False
 
     def barrier(self, step: int | None = None) -> None:
-        """Nothing is captured behind the step."""
+        """Do nothing: no snapshot runs in the background."""
 
     def drain(self) -> None:
-        """Nothing is captured behind the step."""
+        """Do nothing: no snapshot runs in the background."""
 
     def finish(self) -> None:
-        """The loop is over."""
+        """Release the snapshot buffer and the directory lock at the end of the loop."""
         self._close_engine()
         path, self._held = self._held, ""
         if path:
@@ -512,7 +512,7 @@ class StandaloneBackend:
         self._disconnect()
 
     def save(self) -> None:
-        """A durable version is wanted soon."""
+        """Request a checkpoint at one of the next boundaries."""
         self._save_asked = True
 
     def stop_here(self, step: int) -> bool:
@@ -605,7 +605,7 @@ class StandaloneBackend:
                 self._saved_step = step
 
     def _follow_write(self, write_s: float) -> None:
-        """A coordinator must know the interval, or it would take a longer one for a lapse."""
+        """Adapt the interval to ``write_s``, and store it lest the coordinator see a lapse."""
         environment, before = self._environment, self._interval
         interval = before.after_write(self._config, write_s, pauses=True)
         if environment.rank or interval == before:

@@ -84,7 +84,7 @@ class CostAccount:
         self._per_step_ns, self._steps = -(-self._uncharged_ns // max(1, self._steps)), 0
 
     def end_step(self, exposed: float) -> None:
-        """``exposed`` is the share of the host's time that holds up training."""
+        """Charge a step's costs; ``exposed`` is the share of host time that holds up training."""
         global _recording_ns
         hooks_ns = 0
         for hook in self._hooks:

@@ -36,7 +36,7 @@ class Pacer:
 
     @property
     def may_wait(self) -> bool:
-        """Whether :meth:`wait_for_parity` may do so."""
+        """Whether :meth:`wait_for_parity` may block."""
         return self.client.lean or (self._config.fixed and self.client.needs_parity)
 
     def start_at(self, step: int) -> None:

@@ -33,7 +33,7 @@ class Stall:
         del self._stalls  # they would form a cycle
 
     def seconds(self) -> float:
-        """Call it after the GPU has run the step.  It never waits."""
+        """The stall's duration.  Call it after the GPU has run the step; it never waits."""
         if self._begin is not None and self._end is not None:
             with suppress(RuntimeError):  # a CUDA error, which the script gets too
                 if has_passed(self._end):
@@ -62,7 +62,7 @@ class RunQueue:
             self._fd = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
 
     def waited_s(self) -> float:
-        """Since the thread started."""
+        """The seconds that the thread has waited for a core since it started."""
         try:
             return int(os.pread(self._fd, 96, 0).split()[1]) / 1e9
         except (OSError, IndexError, ValueError):

@@ -40,7 +40,7 @@ def _resume_collector() -> None:
 
 
 def _after_fork() -> None:
-    """A child, such as a data loader's worker, has no thread that would finish a read."""
+    """Reset the lock and collector in a forked child, where no thread would finish a read."""
     global _reading
     _reading = threading.Lock()
     _resume_collector()

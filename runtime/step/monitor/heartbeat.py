@@ -72,7 +72,7 @@ def place_of(frame: FrameType | None) -> Where:
 
 
 def telemetry_page(environment: RankEnvironment, total_steps: float) -> TelemetryPage:
-    """Where this rank is watched from, under ``ftrain launch``; otherwise nobody looks at it."""
+    """Open the page through which the agent watches this rank; a dummy without a launcher."""
     context = environment.context
     page = TelemetryPage(context.telemetry_fd if context is not None else -1)
     if context is not None and context.telemetry_fd >= 0:

@@ -163,7 +163,7 @@ def is_on_gpu(value: Any) -> bool:
 
 
 def _local(value: Any) -> Any:
-    """Of a DTensor with one element, what its ``item()`` reads."""
+    """The local part of a one-element DTensor, as ``item()`` reads it; else ``value``."""
     is_number = isinstance(value, torch.Tensor) and is_dtensor(value) and value.numel() == 1
     return local_part(value) if is_number else value
 

@@ -108,7 +108,7 @@ class WeightHistory:
 
 
 def _sampled_parameters(optimizer: Optimizer) -> list[torch.Tensor]:
-    """Those of the last layers; most rows of an embedding don't change in a step."""
+    """The last few trainable parameters: most rows of an embedding don't change in a step."""
     parameters = (p for group in optimizer.param_groups[::-1] for p in reversed(group["params"]))
     return list(islice((p for p in parameters if p.requires_grad), _SAMPLED_TENSORS))
 

@@ -21,7 +21,7 @@ class GpuDuration:
     excluded_s: float  # of the time between the two steps
 
     def seconds(self) -> float:
-        """Call it only after the GPU has run the step."""
+        """The duration in seconds.  Call it only after the GPU has run the step."""
         between_s = seconds_between(self.previous_end, self.begin) if self.previous_end else 0.0
         return seconds_between(self.begin, self.end) + max(0.0, between_s - self.excluded_s)
 
@@ -42,7 +42,7 @@ class StepClock:
         self._charged_ns += time.monotonic_ns() - since_ns
 
     def begin(self, now_ns: int) -> None:
-        """The step has its batch."""
+        """Start timing a step, once it has its batch."""
         self._began_ns, self._gpu = now_ns, training_gpu()
         self._begin = timing_event(self._gpu) if self._gpu else None
 

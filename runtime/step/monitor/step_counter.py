@@ -65,7 +65,7 @@ def start_counting(
 
 
 def _call_at_first_update(call: Callable[[], None]) -> None:
-    """Libraries take a step with a learning rate of 0 to create the optimizer state."""
+    """Call ``call`` at the first update.  A first step at learning rate 0 only creates state."""
     calls = [0]
 
     @guarded(STEP_COUNTER)
@@ -91,10 +91,7 @@ def stop_counting() -> None:
 
 
 def report_step(step: int, *, resumed: bool = False) -> bool:
-    """A library that counts steps itself has completed ``step``, or loaded a checkpoint of it.
-
-    Returns whether this rank's steps are counted here.
-    """
+    """Report a library's completed or ``resumed`` step; returns whether steps are counted here."""
     if _counter is not None:
         _counter.report(step, resumed=resumed)
     return _counter is not None
@@ -181,7 +178,7 @@ class StepCounter:
         self._inject_fault(Phase.OPTIMIZER)
 
     def _only_creates_state(self, optimizer: Optimizer) -> bool:
-        """DCP and others step with zero gradients before a load; without a state, at each save."""
+        """Whether it is a zero-gradient step that creates state, as in DCP's loads and saves."""
         rates = (group.get("lr") for group in optimizer.param_groups)
         is_first = not self._has_updated and _turn(optimizer) not in self._marks
         if not (is_first or all(isinstance(one, float) and one == 0 for one in rates)):

@@ -98,7 +98,7 @@ class StepObserver:
         """The optimizer is about to wait for the snapshot."""
 
     def snapshot_wait_ended(self) -> None:
-        """That wait is over, also after an error."""
+        """The optimizer's wait for the snapshot is over, also after an error."""
 
     def before_optimizer(self) -> None:
         """The snapshot is complete, and an optimizer of the current step is about to write."""
@@ -137,7 +137,7 @@ class StepObserver:
         """The last step is done, and the last snapshot follows."""
 
     def defers_last_snapshot(self, take: Callable[[], None]) -> bool:
-        """True: it can't be taken now, and this observer calls ``take`` once it can."""
+        """Return True to postpone the last snapshot, and call ``take`` once it can be taken."""
         return False
 
     def phase_changed(self, phase: Phase) -> None:

@@ -40,7 +40,7 @@ class _PendingUpdate:
 
 @observer(Order.COSTS, BUDGET)
 class BudgetObserver(StepObserver):
-    """Idle without a snapshot manager."""
+    """Measures protection costs and requests intervals; idle without a snapshot manager."""
 
     _lifecycle: StepControl
 
@@ -207,7 +207,7 @@ class BudgetObserver(StepObserver):
         return until >= 0 and self._run.step <= until + RECENT_UPDATES * costs.update_steps
 
     def _measured_share(self) -> float:
-        """Of recent whole snapshot intervals, without the first ones; 0 if there are none yet."""
+        """The overhead share of recent whole snapshot intervals, except the first; 0 if none."""
         meter, windows = self._meter, self._windows
         seconds, _, snapshots = windows[-1] if windows else (0.0, 0.0, 0)
         if meter.seconds < seconds + _WINDOW_S or meter.snapshots < snapshots + _SNAPSHOTS_MIN:

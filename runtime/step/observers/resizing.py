@@ -29,12 +29,12 @@ _TOPOLOGY = "the model"
 
 
 class ResizeObserver(StepObserver):
-    """Warns once in each generation."""
+    """Warns once in each generation if the state can't be resharded."""
 
     _updates = 0
 
     def ready(self) -> None:
-        """Some kinds of state are known before the first step."""
+        """Warn of an obstacle to resizing that is known before the first step."""
         if why := self._run.training.resize_obstacle():
             self._updates = _UPDATES
             self._lifecycle.warn(_warning(why))
@@ -66,7 +66,7 @@ class ResizeObserver(StepObserver):
                 self._compare({_TOPOLOGY: training.topology(), **own})
 
     def _compare(self, own: Mapping[str, str]) -> None:
-        """Against the rank that came first; the first rank that differs from it warns."""
+        """Compare digests with the first rank to arrive; the first rank that differs warns."""
         group: Any = dist.group.WORLD
         store, key = group.get_group_store(), f"ftrain/resize/{self._generation.backend.epoch}"
         with suppress(RuntimeError):  # the store is gone, which ends the generation
@@ -84,7 +84,7 @@ def _observe(lifecycle: StepView) -> StepObserver | None:
 
 
 def _partial_sums(tree: Any) -> Iterator[str]:
-    """Among the references that nested.py has left in a small tree."""
+    """Yield a message for each DTensor of partial sums that the non-tensor state refers to."""
     if type(tree) is dict and "ftrain.nested" in tree:
         if any(kind == "Partial" for kind, _ in tree["like"].get("placements", ())):
             yield f"{tree['ftrain.nested']} is a DTensor of partial sums"

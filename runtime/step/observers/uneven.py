@@ -104,8 +104,7 @@ class JoinWatch:
 
 
 def _count_of(work: Any) -> float:
-    """The result of the all-reduce before a forward pass.  On a GPU it is read in another stream,
-    which does not wait for the kernels of that step."""
+    """The active ranks' count, read in a side stream so as not to wait for the step's kernels."""
     with on_stream(own_stream(rank_gpu(), "counts")) if cuda_in_use() else nullcontext():
         return float(work.get_future().wait()[0].item())
 

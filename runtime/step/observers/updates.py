@@ -18,7 +18,7 @@ _LOOK_EVERY_NS = 1_000_000_000
 
 @observer(Order.PROGRESS + 1)
 class UpdateObserver(StepObserver):
-    """Snapshots rely on the optimizer's hooks, so this observer must not rely on them alone.
+    """Reports updates, also those that bypass the optimizer hooks on which snapshots rely.
 
     After unusually many steps without a hook, it looks whether the weights change all the same.
     That waits for a GPU, at most once a second.
@@ -45,7 +45,7 @@ class UpdateObserver(StepObserver):
             self._look()
 
     def before_finish(self) -> None:
-        """The run's last line needs the last steps too."""
+        """Check the weights once more, so that the run's last line covers the last steps."""
         if self._digest is not None:
             self._look()
 

@@ -16,7 +16,7 @@ from ftrain.runtime.step.strategy import ReplicaStrategy
 
 
 class StepView(Protocol):
-    """Nothing here can be assigned, or changes the course of a step.  See ``StepLifecycle``."""
+    """A read-only view of ``StepLifecycle``, which can't change the course of a step."""
 
     @property
     def run(self) -> RunState: ...
@@ -52,7 +52,7 @@ class StepView(Protocol):
 
 
 class StepControl(StepView, Protocol):
-    """For the observers that also decide about phases, snapshots or the end of the loop."""
+    """The lifecycle for observers that also control phases, snapshots or the end of the loop."""
 
     @property
     def captures(self) -> bool: ...

@@ -22,13 +22,9 @@ from ftrain.runtime.step.restore.restorer import Found, Restoration
 class FileRestoration(Restoration):
     """A :class:`Restoration` that asks the manifest's index which file to open next.
 
-    It tries the rank's own file, then the files that the index names for what is still missing,
-    then ``copies`` of the damaged ones.  If tensors are still missing it opens all files, to
-    reassign rank-local tensors or to say what does not fit.  So does a checkpoint without an index.
-
-    Args:
-        rank: of the reader, in a world of any size.
-        copies: gives other copies of these ranks' files.
+    It tries the file of ``rank`` (in a world of any size), those that the index names for what is
+    missing, then ``copies(ranks)`` of damaged ones.  If tensors are still missing, or there is no
+    index, it opens all files, to reassign rank-local tensors or to say what does not fit.
     """
 
     def __init__(
@@ -57,13 +53,13 @@ class FileRestoration(Restoration):
 
     @property
     def topologies(self) -> frozenset[str]:
-        """Of the ranks' models."""
+        """The topology hashes of the saved ranks' models."""
         index = self._index
         return super().topologies if index is None else index.topologies
 
     @property
     def names(self) -> frozenset[str]:
-        """Of the checkpoint's tensors."""
+        """The names of the checkpoint's tensors."""
         if self._index is not None:
             self._take(self._open(self._files.representatives()))
         return super().names

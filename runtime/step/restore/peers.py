@@ -34,9 +34,7 @@ class Donors:
 
     A node that can't help is passed over; ``lost`` is the last one that could not be reached.
     ``damage`` and ``sources`` name damaged chunks that another donor replaced, and those donors.
-
-    Args:
-        spread: fetch an image's chunks from all nodes that hold them, not only from its own.
+    With ``spread``, chunks are fetched from all nodes that hold them.
     """
 
     def __init__(

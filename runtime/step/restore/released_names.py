@@ -16,7 +16,7 @@ _OLD = (b"_checkpoint_wrapped_module", b"_forward_module.", b"._orig_mod.", b".m
 
 
 def released_names(saved: Iterable[str]) -> dict[str, str]:
-    """Those of the saved tensors' names that have changed, by today's name."""
+    """The saved tensor names that have changed since, by their current name."""
     return {new: old for old in saved if (new := current_name(old)) != old}
 
 

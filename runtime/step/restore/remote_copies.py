@@ -19,12 +19,7 @@ _CONNECT_S_MAX, _SILENT_S_MAX, _ATTEMPTS = 5.0, 15.0, 3
 
 
 class RemoteImages:
-    """Opens the copies when they are asked for: usually nobody does.
-
-    Args:
-        uri: ``checkpoint.remote``; "": there are none.
-        version: what is restored.
-    """
+    """Opens a checkpoint's copies at ``uri`` (``checkpoint.remote``; "" for none) on demand."""
 
     def __init__(self, uri: str, version: DurableVersion) -> None:
         self._uri = uri
@@ -56,7 +51,7 @@ class RemoteImages:
         self._open.clear()
 
     def _find(self, uri: str, ranks: Sequence[int]) -> list[SegmentReader | CorruptionError]:
-        # Whoever does not need it need not load pyarrow.
+        # Imported late, so that only a repair loads pyarrow.
         from ftrain.checkpoint.remote.place import Place
         from ftrain.checkpoint.remote.protocol.limits import Limits
         from ftrain.checkpoint.remote.reading import RemoteFile
@@ -91,7 +86,7 @@ class RemoteImages:
 
 
 class _Copy:
-    """A remote file whose store's troubles are troubles of the file: another copy may do."""
+    """A remote file that reports store errors as CorruptionError, so another copy is tried."""
 
     def __init__(self, file: RemoteFile, images: RemoteImages) -> None:
         self._file = file
@@ -112,5 +107,4 @@ class _Copy:
             raise self._images.lost from None
 
     def close(self) -> None:
-        """Close it."""
         self._file.close()

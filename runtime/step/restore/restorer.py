@@ -86,7 +86,7 @@ class ReadsAhead(ABC):
 
     @abstractmethod
     def announce(self, chunks: Sequence[int]) -> None:
-        """These chunks will be read next, by several threads that take them in this order."""
+        """Announce the chunks that several threads will read next, in this order."""
 
 
 Found = Sequence["Source | CorruptionError"]
@@ -140,21 +140,19 @@ class Restoration:
 
     @property
     def topologies(self) -> frozenset[str]:
-        """Of the ranks' models, as far as they are known; pipeline stages have several."""
+        """The model topology hashes in the images seen so far; pipeline stages have several."""
         return frozenset(image.identity.topology for image in self._images)
 
     @property
     def names(self) -> frozenset[str]:
-        """Of the tensors that the images hold something of, as far as they are known."""
+        """The names of the tensors in the images seen so far."""
         return frozenset(s.name for image in self._images for s in image.plan.segments)
 
     def small(self, rank: int, device: torch.device | None = None) -> dict[str, Any]:
-        """The small state of ``rank``, from the first good copy; of the rank in its place, if the
-        version is of fewer ranks.  ``device``: as for :func:`decode_tree`.
+        """The non-sharded state of ``rank`` modulo the saved world size, from the first good copy.
 
-        Raises:
-            CorruptionError: every copy is damaged.
-            RestoreError: there is none.
+        ``device``: as for :func:`decode_tree`.  Raises CorruptionError if every copy is damaged,
+        and RestoreError if there is none.
         """
         repaired = False
         for image in self._each():
@@ -227,7 +225,7 @@ class Restoration:
         self._map(lambda region, _, staging: region.check(staging), regions, self._readers)
 
     def _each(self) -> Iterator[Source]:
-        """Every image, those that have to be asked for last."""
+        """Yield the known images, and then those that have to be fetched."""
         yield from tuple(self._images)
         while further := self._more():
             yield from self._take(further)
@@ -272,7 +270,7 @@ class Restoration:
         return False
 
     def _tried(self, image: Source, chunks: Sequence[int]) -> list[_Done]:
-        """What was wanted of each chunk, once that was tried; this thread is one of the readers."""
+        """Read the missing bytes in ``chunks``; returns each chunk's claims and its error."""
         # A packed one takes two chunks of memory for each thread.
         threads = 1 if image.packed else self._readers
         # Claimed in order: which of two copies is read must not depend on the threads' timing.
@@ -285,7 +283,7 @@ class Restoration:
         items: Sequence[_Item],
         threads: int,
     ) -> list[_Result]:
-        """The results in any order; this thread is one of those that work."""
+        """Run ``work`` on the items in ``threads`` threads, this one included, in any order."""
         remaining = iter(items)
         results: list[_Result] = []
 
@@ -310,7 +308,7 @@ class Restoration:
         return results
 
     def _wanted(self, image: Source, chunk: int) -> list[_Wanted]:
-        """What is missing and lies in a chunk; it is given to nobody else."""
+        """Claim the missing bytes that a chunk holds."""
         wanted = []
         for piece in image.plan.pieces(chunk):
             segment = piece.segment
@@ -366,11 +364,8 @@ class Restoration:
     # ---- what is missing in the end
 
     def _adopt(self) -> bool:
-        """Take for a tensor that nobody has under its owner the only one of its name, as when a
-        run goes on with another number of ranks; whether there is one.
-
-        Only once every rank's image was seen: what is missing may be the very tensor.
-        """
+        """Match missing tensors by name to another owner's, as after a resize; True if any matched.
+        It needs every rank's image, since an unseen one may hold the right tensor."""
         if not self._has_all_ranks():
             return False
         owners: dict[str, set[str]] = defaultdict(set)
@@ -394,8 +389,7 @@ class Restoration:
         return changed
 
     def _all_equal(self, target: Target, owners: Collection[str]) -> bool:
-        """Whether what several owners have is the same, bit for bit, as what was not sharded is on
-        the ranks of tensor parallelism."""
+        """Whether all owners saved the same bits, as tensor-parallel ranks do if unsharded."""
         first: bytes | None = None
         for owner in owners:
             tensor = target.tensor
@@ -411,7 +405,7 @@ class Restoration:
         return True
 
     def _refuse_foreign(self) -> None:
-        """StateError for a tensor that is in no image although the share's are all here, sound."""
+        """Raise StateError if a tensor is incomplete although its share's images are intact."""
         if self.damage:  # under another layout that may be where the rest of it is
             return
         for target in self._targets.values():
@@ -526,8 +520,7 @@ def _is_lost(tensor: StateTensor, lost: str) -> bool:
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """A restore creates and keeps dozens of objects per tensor. With thousands of tensors,
-    Python's cycle collector would take half of the time to scan them again and again."""
+    """Pause Python's cycle collector, which takes half of a restore of thousands of tensors."""
     enabled = gc.isenabled()
     gc.disable()
     try:

@@ -69,7 +69,7 @@ class Rollback:
 
     @contextlib.contextmanager
     def loop(self, *, in_epoch: bool, framework: FrameworkLoop | None = None) -> Iterator[None]:
-        """Around a loop that takes the step number and the batch from ftrain in every step."""
+        """Wrap a loop that can roll back: one that takes each step and batch from ftrain."""
         if rank_process.launcher() is not None and (framework is None or self._in_place):
             self._held = HeldValue(self._run.user)
             self.obstacles.enter_loop(in_epoch, framework)
@@ -81,7 +81,7 @@ class Rollback:
 
     @contextlib.contextmanager
     def outside_loop(self) -> Iterator[None]:
-        """Around a part of a step that can't be discarded, such as a framework's own save."""
+        """Wrap a part of a step that can't be discarded, such as a framework's own save."""
         in_loop, self.obstacles.in_loop = self.obstacles.in_loop, False
         self.leave()
         try:
@@ -101,10 +101,7 @@ class Rollback:
         return self.requested
 
     def at_boundary(self, *, last: bool = False) -> None:
-        """While :attr:`pending`: roll back here, or return because another step is needed first.
-
-        ``last``: the loop has no further step.
-        """
+        """While :attr:`pending`: roll back, or return for another step; ``last``: none is left."""
         launcher, lifecycle = rank_process.launcher(), self._lifecycle
         assert launcher is not None
         if self.replacement.continues_warm_up(lifecycle.close_generation, last=last):
@@ -190,7 +187,7 @@ class Rollback:
         return page[Word.STOP_AT] - 1
 
     def leave(self) -> None:
-        """The loop is left.  During a rollback, the code after it must not see the bad state."""
+        """Restart the rank if it leaves the loop in a rollback, so no code sees the bad state."""
         launcher = rank_process.launcher()
         if launcher is not None and self.interrupted and not sys.is_finalizing():
             discarded = "a step that is discarded raises an exception, evaluates or leaves the loop"

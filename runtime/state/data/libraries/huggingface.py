@@ -14,7 +14,7 @@ def recognize(part: Any) -> LibraryState | None:
 
 
 class _Stream(LibraryState):
-    """Every new iterator begins from the state that was loaded last, if its epoch is the same."""
+    """A stream, whose new iterators all begin from the last loaded state if its epoch matches."""
 
     def __init__(self, part: Any) -> None:
         super().__init__(part)

@@ -21,7 +21,7 @@ def recognize(part: Any) -> LibraryState | None:
 
 
 class _Loader(LibraryState):
-    """Its ``restore`` flag says whether the next iterator continues or begins the next epoch.
+    """A loader, whose ``restore`` flag says if the next iterator continues or begins an epoch.
 
     The loader derives the flag from the number of samples when it loads a state, and clears it
     only if the iterator runs to its end.
@@ -76,7 +76,7 @@ class _Loader(LibraryState):
 
 
 class _Dataset(LibraryState):
-    """It counts an epoch when it is exhausted, and only its own loader can tell its position."""
+    """A dataset, which counts an epoch when exhausted.  Only its own loader knows its position."""
 
     slow = "LitData keeps the position in its StreamingDataLoader, which continues at once"
 
@@ -117,7 +117,7 @@ def _is_combined(dataset: Any) -> bool:
 
 
 def _set_drawn(dataset: Any, count: int) -> None:
-    """LitData counts a short batch as whole and a failed draw as a sample, then rejects that."""
+    """Set a capped sample count: LitData rejects its own after a short batch or failed draw."""
     dataset._state_dict["num_samples_yielded"] = min(count, len(dataset))
 
 

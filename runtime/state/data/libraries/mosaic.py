@@ -49,7 +49,7 @@ class _Dataset(LibraryState):
         self._began = state
 
     def _locked(self) -> AbstractContextManager[Any]:
-        """Another rank must not see the shared state between its creation and its first write."""
+        """A lock that hides the shared state from other ranks until its first write."""
         lock: AbstractContextManager[Any] = sys.modules["filelock"].FileLock(
             self._dataset._cache_filelock_path
         )

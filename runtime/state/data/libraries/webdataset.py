@@ -39,7 +39,7 @@ class _Seeds:
 
 
 class _SeededShuffle:
-    """In place of the function of a ``shuffle`` stage that has no seed."""
+    """Replaces the function of a ``shuffle`` stage that has no seed."""
 
     def __init__(self, shuffle: Callable[..., Any]) -> None:
         self.shuffle, self.seeds = shuffle, _Seeds()
