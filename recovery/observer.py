@@ -67,7 +67,7 @@ class Observer:
         self._watched[rank] = _Watched(rank, pid, page, self._idle_interval_s)
 
     def remove(self, rank: int) -> None:
-        """Watch it no longer."""
+        """Stop watching ``rank``."""
         watched = self._watched.pop(rank, None)
         if watched is not None:
             watched.close()
@@ -90,7 +90,7 @@ class Observer:
                 self._watchdog.record_boundary(watched.rank, step, entry[0])
 
     def poll(self, now_ns: int, remote: Sequence[RankSample] = ()) -> list[Verdict]:
-        """Look at every local rank; what is new to say of them.
+        """Sample every local rank, and return the new verdicts.
 
         ``now_ns`` is CLOCK_MONOTONIC.  A verdict to warn has the rank write its stacks to its
         standard error first.  Verdicts on other nodes' ranks are left to their own agents.
@@ -166,7 +166,7 @@ class Observer:
         return [watched.sample() for watched in self._watched.values()]
 
     def close(self) -> None:
-        """Watch nothing any longer."""
+        """Stop watching all ranks."""
         for rank in tuple(self._watched):
             self.remove(rank)
 
@@ -282,7 +282,7 @@ class _Watched:
         )
 
     def with_children(self, sample: RankSample) -> RankSample:
-        """With the usage of the processes that the rank has started in this step."""
+        """``sample`` with the usage of the processes that the rank has started in this step."""
         began_ns = max(self.page[Word.STEP_BEGAN_NS], self.page[Word.SESSION_NS])
         if not (children := children_since(self.pid, max(began_ns, self.page[Word.RESTORED_NS]))):
             return sample

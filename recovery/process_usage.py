@@ -40,7 +40,7 @@ class Usage:
     waits_for_disk: bool = False  # a thread is in uninterruptible sleep
 
     def bytes_since(self, before: Usage) -> int:
-        """Read, written, sent and received."""
+        """The bytes read, written, sent and received since ``before``."""
         tcp = (total - before.tcp_bytes.get(inode, 0) for inode, total in self.tcp_bytes.items())
         return max(0, self.io_bytes - before.io_bytes) + sum(tcp)
 
@@ -62,7 +62,7 @@ def children_since(pid: int, monotonic_ns: int) -> list[int]:
 
 
 def usage_of(pid: int, *others: int) -> Usage:
-    """What can't be read, as of a process that is ending, is left out."""
+    """The usage of these processes and their descendants, as far as it can still be read."""
     usage, unread = Usage(), [pid, *others]
     sockets: set[int] = set()
     while unread:

@@ -80,7 +80,7 @@ class FaultAction:
 
     @property
     def by_rank(self) -> bool:
-        """Whether the rank commits it itself."""
+        """Whether the rank triggers the fault itself."""
         short = self.spec.target is Target.RANK and self.fault.phase in _SHORT_PHASES
         return self.spec.inside or (short and self.fault.resume_s < 0)
 
@@ -94,7 +94,7 @@ class FaultAction:
         return self.by_rank and alone and self.fault.phase != "recovery"
 
     async def commit(self) -> dict[str, Any]:
-        """Do it now; returns the ``fault_end`` event's own fields."""
+        """Inject the fault now; returns the ``fault_end`` event's own fields."""
         try:
             outcome = await self._outcome()
         except asyncio.CancelledError:
@@ -153,7 +153,7 @@ class FaultAction:
                         await asyncio.sleep(_POLL_S)
 
     async def _armed(self, process: TargetProcess) -> RankView | None:
-        """The rank once it has committed the fault; None when its process ended without."""
+        """Arm the rank, and return it once it has fired; None if its process ends first."""
         step, phase = 0, None
         if self.timed_by_rank:
             step = max(0, self.fault.at_step)

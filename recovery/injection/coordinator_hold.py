@@ -30,7 +30,7 @@ def hold_coordinator(run_dir: Path, down_s: float) -> None:
 
 
 def hold_node(run_dir: Path, node: int, down_s: float) -> None:
-    """The same for the agent of a node."""
+    """Have the supervisor start no agent for ``node`` for ``down_s``, or until :func:`let_go`."""
     _hold(_path(run_dir, node), down_s)
 
 

@@ -150,7 +150,7 @@ class FaultSpec:
 
     @property
     def name(self) -> str:
-        """As stored in ``job.json`` and ``faults.jsonl``."""
+        """The fault's name in ``job.json`` and ``faults.jsonl``."""
         return self.kind.name.lower()
 
     @property
@@ -461,9 +461,9 @@ def fire_in_rank(kind: FaultKind, argument: int = 0) -> None:
 
 
 def _exhaust_memory(allowance_bytes: int) -> None:
-    """Touch memory until the kernel kills this process, which its cgroup lets it soon do.
+    """Touch memory until the cgroup's limit makes the kernel kill this process.
 
-    Far beyond the allowance it stops: then the cgroup was taken away, and the machine is others'.
+    It stops far beyond the allowance: the cgroup is then gone, and others need the host's memory.
     """
     hoard = mmap.mmap(-1, 4 * allowance_bytes // _TOUCH_BYTES * _TOUCH_BYTES)
     for offset in range(0, len(hoard), _TOUCH_BYTES):

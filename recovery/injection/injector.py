@@ -142,7 +142,7 @@ class Injector:
         return ends
 
     def _drawn(self, fault: FaultConfig, chance: random.Random) -> FaultConfig:
-        """The fault with a rank drawn, where it says random: where that is, time will tell."""
+        """The fault with a random rank, if it names no target.  The rank's node is found later."""
         target = CATALOGUE[fault.kind].target
         if target is Target.JOB or max(fault.rank, fault.node) >= 0:
             return fault
@@ -150,7 +150,7 @@ class Injector:
         return replace(fault, rank=first + (self._draw(chance) if target is Target.RANK else 0))
 
     def _drawn_local(self, fault: FaultConfig, chance: random.Random) -> int:
-        """Which of its node's ranks it hits, where it names the node alone."""
+        """A random local rank, for a rank's fault that names only the node; otherwise 0."""
         named = CATALOGUE[fault.kind].target is Target.RANK and fault.rank < 0
         return self._draw(chance) if named else 0
 
@@ -175,7 +175,7 @@ class Injector:
         return self._job_view.there(fault.node, fault.rank)
 
     async def _wait(self, action: FaultAction) -> None:
-        """Until the fault is due; what a rank can time better itself is due at once."""
+        """Wait until the fault is due, or until it can be armed if the rank times it."""
         fault = action.fault
         if isinstance(action, NumericalFault) and fault.at_step >= 0:
             return
@@ -194,7 +194,7 @@ class Injector:
         await asyncio.sleep(fault.delay_s)
 
     async def _wait_for_recovery(self, fault: FaultConfig) -> None:
-        """Until ranks start again, in a later formation than the first, after ``at_step``."""
+        """Wait until ranks start again, in a later generation than the first, after ``at_step``."""
         while True:
             self._look()
             if self._job_view.reached >= fault.at_step:
@@ -205,8 +205,7 @@ class Injector:
             await asyncio.sleep(_NEAR_S)
 
     async def _wait_for_step(self, fault: FaultConfig, *, early: bool = False) -> None:
-        """Until the target (any rank, if it is none) is at the step and in the phase; or so long
-        before that there is time to arm it."""
+        """Wait until the target (or any rank) is at step and phase; ``early``: in time to arm."""
         enough = -1  # step from which the phase is no longer waited for
         while True:
             self._look()
@@ -247,7 +246,7 @@ def _may_wait_for_others(fault: FaultConfig) -> bool:
 
 
 def _hold_for(action: FaultAction) -> StepHold | None:
-    """None unless the injector can act while the target waits at the start of ``at_step``."""
+    """The fault's hold, if the injector can act while the target waits at the start of the step."""
     fault = action.fault
     phase = "any" if action.timed_by_rank else fault.phase
     if fault.at_step < 0 or fault.delay_s or Phase.STEP not in PHASES[phase]:
@@ -329,9 +328,9 @@ def missed_faults(job: JobSpec, injector_pid: int) -> list[str]:
 
 
 def with_replay(faults: FaultsConfig, groups: Sequence[int]) -> FaultsConfig:
-    """The same with every fault in its schedule, replayed ones last; raises ConfigError.
+    """``faults`` with the replayed faults appended to its schedule; raises ConfigError.
 
-    A launch with replica ``groups`` replays what happened to these, one without any everything.
+    A launch with replica ``groups`` replays only their faults; any other replays all.
     """
     if not faults.replay:
         return faults

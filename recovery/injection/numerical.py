@@ -74,7 +74,7 @@ def posted_faults(run_dir: str) -> list[PostedFault]:
 
 
 def record_firing(run_dir: str, fault: PostedFault, firing: Firing) -> bool:
-    """Returns whether this is the fault's first."""
+    """Record that the fault has fired; returns whether this is the first time."""
     try:
         with Path(run_dir, _FOLDER, f"{fault.id}.fired").open("xb") as file:
             file.write(msgspec.json.encode(firing))

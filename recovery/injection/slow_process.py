@@ -12,11 +12,7 @@ RUN_S = 0.02  # between two pauses
 
 
 class Throttle:
-    """Lets a process, and each one that replaces it, run for one ``factor``-th of the time.
-
-    Args:
-        find: opens the current process; None while there is none.
-    """
+    """Lets the process that ``find`` currently opens, if any, run ``1 / factor`` of the time."""
 
     def __init__(self, find: Callable[[], TargetProcess | None], factor: float) -> None:
         self.pids: list[int] = []

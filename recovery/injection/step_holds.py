@@ -63,7 +63,7 @@ class HoldWriter:
         self._pending: dict[str, StepHold] = {}
 
     def add(self, hold: StepHold) -> None:
-        """To be called before :meth:`publish`."""
+        """Add a hold, before :meth:`publish`."""
         self._pending[hold.id] = hold
 
     def publish(self, launch_pid: int) -> None:

@@ -20,8 +20,7 @@ _CGROUP_MOUNT = Path("/sys/fs/cgroup")
 class TargetProcess:
     """One process, held by a pidfd.
 
-    ProcessLookupError when there is no such process, or when ``start`` (clock ticks since boot)
-    shows that it is a later one of the same number.
+    Raises ProcessLookupError if it is gone, or if ``start`` (ticks since boot) shows a reused pid.
     """
 
     def __init__(self, pid: int, start: int | None = None) -> None:
@@ -54,7 +53,7 @@ class TargetProcess:
         return pidfd_getfd(self._fd, fd)
 
     def close(self) -> None:
-        """Let go of it."""
+        """Close the pidfd."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1

@@ -68,7 +68,7 @@ class BadVersions:
     _notice: str = ""
 
     def add(self, plan: RestorePlan) -> bool:
-        """What ``plan`` names is bad; False when that is known already, or it names nothing."""
+        """Mark the version of ``plan`` as bad; False if it has none, or is marked already."""
         found = self._durable if plan.level == RestoreLevel.DURABLE else self._memory
         if plan.version is None or plan.version in found:
             return False
@@ -76,7 +76,7 @@ class BadVersions:
         return True
 
     def withdraw(self, versions: Collection[VersionId]) -> bool:
-        """Ranks captured ``versions`` wrongly: no copy is good; False when that is known of all."""
+        """Mark all copies of wrongly captured ``versions`` as bad; False if all were already."""
         known = self._withdrawn.issuperset(versions)
         self._memory.update(versions)
         self._withdrawn.update(versions)
@@ -127,7 +127,7 @@ class BadVersions:
 
     @property
     def withdrawn(self) -> frozenset[VersionId]:
-        """Those that are to be kept nowhere."""
+        """The withdrawn versions, of which no copy may be kept."""
         return frozenset(self._withdrawn)
 
     def choose(
@@ -178,8 +178,7 @@ class BadVersions:
     def _good(
         self, durable: Iterable[DurableVersion]
     ) -> tuple[DurableVersion | None, tuple[str, ...], tuple[str, ...]]:
-        """The first of ``durable`` that is not bad, and of those before it which are of no use and
-        which are only suspected."""
+        """The first good checkpoint, and messages for the unusable and suspected ones before it."""
         unusable: list[str] = []
         passed: list[str] = []
         for version in durable:

@@ -206,7 +206,7 @@ def _rebuilds(
 
 
 def _parts_of(stage_key: str, keys: set[str]) -> set[str]:
-    """Those of the keys that belong to this stage alone.  One lost shard loses the stage."""
+    """The ``keys`` that belong to this stage alone.  One lost shard loses the stage."""
     if not stage_key.endswith(_MARK):
         return keys & {stage_key}
     ranks = set(ranks_of(stage_key))

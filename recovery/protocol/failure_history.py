@@ -21,13 +21,13 @@ _SINCE_TROUBLE = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """Those of one kind."""
+    """The number of failures of one kind, and the time of the newest."""
 
     count: int = 0
     newest_node_s: float = 0.0  # the training time until then
 
     def another(self, trained_node_s: float) -> Failures:
-        """Failures without training between them are one."""
+        """Count one more failure.  Failures without training between them count as one."""
         if trained_node_s <= self.newest_node_s:
             return self
         return Failures(self.count + 1, trained_node_s)
@@ -35,7 +35,7 @@ class Failures:
 
 @dataclass(frozen=True, slots=True)
 class FailureHistory:
-    """Of all launches of a run."""
+    """The training time and the failures of all launches of a run."""
 
     trained_node_s: float = 0.0
     failures: Failures = Failures()  # including the node losses
@@ -43,17 +43,17 @@ class FailureHistory:
     trouble_node_s: float | None = None  # the training time until the newest sign of trouble
 
     def after_training(self, seconds: float, nodes: int) -> FailureHistory:
-        """With so much more training time."""
+        """The history after ``seconds`` more of training on ``nodes`` nodes."""
         return replace(self, trained_node_s=self.trained_node_s + seconds * nodes)
 
     def after_failure(self, *, node_lost: bool) -> FailureHistory:
-        """With a failure now.  It may be told again, as when more is known of it."""
+        """The history with a failure now, which may be reported again when more is known."""
         now = self.trained_node_s
         node_losses = self.node_losses.another(now) if node_lost else self.node_losses
         return replace(self, failures=self.failures.another(now), node_losses=node_losses)
 
     def after_trouble(self) -> FailureHistory:
-        """With a sign now that a failure of any kind may follow."""
+        """The history with a sign now that a failure of any kind may follow."""
         return replace(self, trouble_node_s=self.trained_node_s)
 
     def mtbf(self, nodes: int, stated_s: float = 0.0) -> Mtbf:

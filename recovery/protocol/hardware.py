@@ -110,7 +110,7 @@ def _grew(before: int | None, now: int | None) -> bool:
 
 
 def gpu_name(index: int) -> str:
-    """With the number that nvidia-smi shows."""
+    """A GPU's name in messages, with the number that nvidia-smi shows."""
     return f"GPU {index}"
 
 

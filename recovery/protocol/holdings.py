@@ -28,5 +28,5 @@ def by_version(held: Mapping[int, Iterable[Held]]) -> dict[VersionId, Holdings]:
 
 
 def of_version(records: Iterable[Held], version: VersionId) -> list[Held]:
-    """Those of one node's records that belong to ``version``."""
+    """The records of one node that belong to ``version``."""
     return [held for found, run in groupby(records, _version) if found == version for held in run]

@@ -56,7 +56,7 @@ class Lapse:
 
     @classmethod
     def at(cls, tier: str, step: int, saved_step: int, step_s: float, cause: str = "") -> Lapse:
-        """With the work between the two steps."""
+        """Create a lapse, with the steps and seconds of work since ``saved_step``."""
         steps = max(0, step - saved_step)
         return cls(tier, step, saved_step, steps, round(steps * step_s, 3), cause=cause)
 

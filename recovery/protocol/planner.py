@@ -73,7 +73,7 @@ class Memory:
 
     @property
     def versions(self) -> set[VersionId]:
-        """Every one of which there is something."""
+        """Every version of which some node holds a snapshot or parity."""
         held = set(by_version(self.held))
         return held.union(h.version for rounds in self.parity.values() for h in rounds)
 
@@ -85,14 +85,10 @@ def plan_restore(
     remarks: Sequence[str] = (),
     rates: Rates | None = None,
 ) -> RestorePlan:
-    """Where the ranks of a new formation get their state from, and which parity is kept meanwhile.
+    """Plan where a new generation's ranks restore from, and which parity is kept meanwhile.
 
-    Args:
-        memory: what there is in it.
-        durable: the newest durable version that may be used.
-        refused: versions that are not restored from, whether in memory or rebuilt.
-        remarks: what else belongs into the reason.
-        rates: in place of those of ``memory``.
+    ``durable`` is the newest usable checkpoint.  ``refused`` versions are used neither from memory
+    nor from parity.  ``remarks`` join the plan's reason, and ``rates`` overrides ``memory.rates``.
     """
     memory = replace(memory, rates=rates or memory.rates)
     rounds = rounds_of(memory.parity)
@@ -129,8 +125,7 @@ def _rebuilt(
     refused: Collection[VersionId],
     than: VersionId | None,
 ) -> tuple[RestorePlan | None, list[str]]:
-    """What the parity that is kept gives back, if it is beyond ``than``, and why newer rounds than
-    that are of no use."""
+    """A plan from the kept parity, if newer than ``than``, and why newer rounds are unusable."""
     notes: list[str] = []
     for round_ in sorted(rounds, key=lambda r: (r.version, r.id), reverse=True):
         version = round_.version
@@ -200,7 +195,7 @@ def _node_bytes(memory: Memory, durable: DurableVersion | None) -> int:
 
 
 def _rebuilt_bytes(plan: RestorePlan, memory: Memory) -> int:
-    """Over the busiest link: each survivor sends as much as its parity group has lost."""
+    """The bytes on the busiest link: each survivor sends as much as its parity group has lost."""
     sizes, lost = _protected_bytes(memory), Counter[tuple[int, ...]]()
     for rebuild in plan.rebuilds:
         lost[rebuild.group] += sizes[rebuild.round, rebuild.lost]

@@ -35,10 +35,9 @@ class Guarded:
         return {n.node for n in self.nodes if n.node not in data or n.node not in self.holders}
 
     def enough(self, data: Collection[int]) -> bool:
-        """Whether all images can be had, when the nodes in ``data`` have theirs.
+        """Whether all snapshots can be rebuilt, if the nodes in ``data`` have theirs.
 
-        Who has no parity of the round is not asked for images either: nothing there says that they
-        are the ones that the parity was made of.
+        A node without this round's parity does not count: its snapshots may not match the parity.
         """
         group = ParityGroup(tuple(node.node for node in self.nodes), self.parity)
         there = self.holders.intersection(data)
@@ -50,7 +49,7 @@ class Guarded:
         )
 
     def stands(self, data: Collection[int]) -> int:
-        """How many nodes more may be lost, whichever they are; -1: too many are lost already."""
+        """How many more nodes may be lost, whichever they are; -1: too many are lost already."""
         return max(0, self.parity - len(self.lost(data))) if self.enough(data) else -1
 
 
@@ -79,7 +78,7 @@ def rounds_of(parity: Mapping[int, Sequence[HeldParity]]) -> list[Round]:
 def with_images(
     held: Mapping[int, Sequence[Held]], version: VersionId
 ) -> dict[int, frozenset[int]]:
-    """Of which ranks each node has whole images of a version."""
+    """For each node, the ranks of which it has complete snapshots of ``version``."""
     return {
         node: frozenset([h.rank for h in of_version(records, version) if h.whole])
         for node, records in held.items()
@@ -89,8 +88,7 @@ def with_images(
 def rebuilds_for(
     round_: Round, places: Iterable[NodePlace], held: Mapping[int, Sequence[Held]]
 ) -> tuple[tuple[Rebuild, ...], str]:
-    """What has to be rebuilt so that every place has its ranks' images of the round's version; or
-    why that can't be, in words."""
+    """The rebuilds that give every place its ranks' snapshots from this round, or why none can."""
     images = with_images(held, round_.version)
     protected: dict[tuple[int, ...], tuple[Guarded, ProtectedNode]] = {}  # by their ranks
     for group in round_.groups.values():

@@ -66,7 +66,7 @@ class RepairState:
         )
 
     def differ(self, epoch: int, verdict: Diagnosis) -> RepairState:
-        """The replicas of ``epoch`` differ.  It is repaired if ``epoch`` then is the state's."""
+        """The state after replicas differ in ``epoch``; it has that epoch if a repair is due."""
         if not self._listens(epoch):
             return self
         if not self.established or (self.tries and verdict.location is not Location.RANK):

@@ -66,7 +66,7 @@ def plan_rewind(
 
 
 def pins(steps: Collection[int], rewinds: Sequence[Rewind], update_steps: int) -> tuple[int, ...]:
-    """Of the checkpoints at ``steps``, those that a rewind may need: at most three.
+    """The checkpoints among ``steps`` that a rewind may need: at most three.
 
     They are one that is ``DEPTH`` before the newest, the next one, which takes its place later, and
     one for widening a recent range.

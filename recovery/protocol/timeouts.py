@@ -24,7 +24,7 @@ class Timeout:
 
     @property
     def ns(self) -> float:
-        """In nanoseconds."""
+        """The timeout in nanoseconds."""
         return self.seconds * 1e9
 
     @classmethod
@@ -39,7 +39,7 @@ class Timeout:
         return cls(HANG_SHARE * hang_timeout_s, f"detection.{key}")
 
     def extended(self, config: DetectionConfig, hangs: EarlierHangs, step: int) -> Timeout:
-        """Doubled for each earlier hang at ``step``.
+        """The timeout, doubled for each earlier hang at ``step``.
 
         It is at least ``user_warn_s`` after one, and at least ``user_stall_s`` after two.
         """

@@ -270,7 +270,7 @@ class Watchdog:
             self._uneven.discard(oldest)
 
     def observe(self, now_ns: int, samples: Sequence[RankSample]) -> list[Verdict]:
-        """Take samples in, all taken at about ``now_ns``; returns what is new to say."""
+        """Add samples, all taken at about ``now_ns``; returns the new verdicts."""
         if not self._config.enabled:
             return []
         before_ns = self._now_ns

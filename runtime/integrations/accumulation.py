@@ -82,7 +82,7 @@ def set_up_lightning(trainer: Any, package: str, count: int, patches: Patches) -
 
 
 def _epoch_steps(loader: Any, count: int, world_size: int) -> int | None:
-    """None for a stream."""
+    """The steps in an epoch, at ``count`` batches each; None for a stream."""
     if (steps := steps_per_epoch(loader, count, world_size)) is not None:
         return steps
     try:

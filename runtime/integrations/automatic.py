@@ -125,7 +125,7 @@ def _looked_for() -> str:
 
 
 def running_trainer(adapters: Iterable[AnyAdapter]) -> str:
-    """The function or class of one of them that is on the stack.  Imports nothing."""
+    """The name of an adapter's function or class that is on the stack, or "".  Imports nothing."""
     known = set(map(target_of, adapters))
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__")

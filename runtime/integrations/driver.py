@@ -139,7 +139,7 @@ class StepDriver:
 
     @property
     def lifecycle(self) -> StepLifecycle:
-        """The Session's, once :meth:`open` was called."""
+        """The Session's step lifecycle, once :meth:`open` was called."""
         if self._lifecycle is None:
             raise SessionError(
                 "the trainer bypassed its framework's training loop, which ftrain.attach() needs: "
@@ -175,7 +175,7 @@ class StepDriver:
         return self.call.expects_state
 
     def create_session(self, **arguments: Any) -> Session:
-        """With the arguments of :func:`ftrain.attach`, and for this trainer's state alone."""
+        """Create a Session for this trainer's state, with :func:`ftrain.attach`'s arguments."""
         PROGRAM.call = self.call
         try:
             return Session(**arguments, **self.arguments)
@@ -326,7 +326,7 @@ class StepDriver:
         return self.attributes.save(updates, replicas_equal=not run.training.unequal)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Keep it until the framework is ready for it."""
+        """Keep ``state`` until the framework is ready for it."""
         self.saved = state
         later = is_later_launch(self.environment, state.get("launch"))
         self.ftrain_continues = self._fleet_pauses and later
@@ -410,7 +410,7 @@ class StepDriver:
     # ---- recovering in place
 
     def recoverable(self) -> AbstractContextManager[None]:
-        """Around one epoch, whose :meth:`next_batch` may then raise :class:`RolledBack`."""
+        """Wrap one epoch, whose :meth:`next_batch` may then raise :class:`RolledBack`."""
         return self.lifecycle.rollback.loop(in_epoch=True, framework=self)
 
     @property
@@ -419,7 +419,7 @@ class StepDriver:
         return self._lifecycle is not None and self._lifecycle.discarding
 
     def end_epoch(self) -> None:
-        """The epoch's last step may have been discarded."""
+        """Roll back if the epoch's last step was discarded."""
         if self.lifecycle.rollback.interrupted:
             self._end_step()
             self.lifecycle.rollback.at_boundary(last=True)
@@ -433,7 +433,7 @@ class StepDriver:
         return f"{unsaved[0]} is not saved" if unsaved else ""
 
     def flags(self) -> list[object]:
-        """An earlier snapshot lacks an attribute that began to change later."""
+        """The attributes being saved.  An earlier snapshot lacks one that began to change later."""
         return [self.attributes and self.attributes.changing]
 
     def saved_objects(self) -> list[object]:
@@ -509,7 +509,7 @@ class StepDriver:
         return self.lifecycle.stepped or self._skipped
 
     def _batches_of(self, step: int) -> int:
-        """Of an unfinished step, the number is a guess."""
+        """The number of batches in ``step``; a guess if the step is unfinished."""
         whole = 0 if self._step_done or self.position is None else self.position.multiple
         return dict(self._earlier_batches).get(step, max(self.batches, whole))
 

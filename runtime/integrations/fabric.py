@@ -37,7 +37,6 @@ def _unwrap_optimizer(optimizer: Any) -> Any:
 
 
 def _scaler_of(optimizers: Iterable[Any]) -> Any:
-    """The GradScaler of the precision plugin, or None."""
     for optimizer in optimizers:
         if _package_of(optimizer, "_FabricOptimizer"):
             return getattr(_private(optimizer, "_strategy").precision, "scaler", None)

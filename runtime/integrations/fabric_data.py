@@ -97,7 +97,7 @@ class _SamplerPosition(_InWrapper, LoaderPosition):
         return True
 
     def _from_wrapper(self, state: dict[str, Any]) -> dict[str, Any]:
-        """It recorded batches and not the order, which follows from how the epoch began."""
+        """Convert 0.1.0's state.  It lacks the order, which follows from how the epoch began."""
         state, parts = super()._from_wrapper(state), self._parts
         began = state.get("began")
         self.epoch = state["epoch"]

@@ -114,7 +114,7 @@ class TrainerGroup:
         return {name + hint * ("an epoch" in name): value for name, value in self.layout.items()}
 
     def session_arguments(self) -> dict[str, Any]:
-        """Those that the trainer's Session gets in addition."""
+        """The additional arguments for the trainer's Session."""
         if self._loader is None:
             raise refusal("this trainer", "use ftrain.Session in a loop of your own")
         return {"replicas": self.replicas, "data": self._loader, "shard_data": self._shard_data}
@@ -201,7 +201,7 @@ class TrainerGroup:
 def group_for(
     replicas: str | None, shard_data: bool | None, environment: RankEnvironment
 ) -> TrainerGroup | None:
-    """For the arguments of :func:`ftrain.attach`; None outside a fleet."""
+    """The group for these arguments of :func:`ftrain.attach`; None outside a fleet."""
     if replicas not in (None, "sync", "diloco"):
         raise SessionError(f"ftrain.attach(replicas={replicas!r}): it is 'sync', 'diloco' or None")
     config = environment.config

@@ -47,7 +47,7 @@ _FROM_FTRAIN = "ftrain"  # in place of a checkpoint's path, which Trainer needs 
 
 
 class HuggingFaceAdapter:
-    """Raises SessionError if the trainer's settings are not supported."""
+    """Drives one Hugging Face ``Trainer``.  Raises SessionError for unsupported settings."""
 
     def __init__(self, trainer: Any, attachment: Attachment) -> None:
         self._trainer, self._driver = trainer, attachment.driver

@@ -90,7 +90,7 @@ class TrainerProgress:
         self._earlier_s, self._evaluation_workers = saved["seconds"], saved["evaluation_workers"]
 
     def objects(self) -> list[Any]:
-        """Those whose attributes the script's hooks may use."""
+        """The objects whose attributes the script's hooks may use."""
         return [self._trainer, *self._trainer.callback_handler.callbacks]
 
     def stop_criteria(self) -> list[bool]:
@@ -102,7 +102,7 @@ class TrainerProgress:
         ]
 
     def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
-        """The log and the best checkpoint stay as the pause has left them."""
+        """``saved`` as it was ``before`` a pause, except for the log and the best checkpoint."""
         return saved | {k: before[k] for k in ("callbacks", "evaluation_workers") if k in before}
 
     def leave_out_step(self) -> None:
@@ -121,7 +121,7 @@ class TrainerProgress:
             )
 
     def start_evaluation_workers(self) -> None:
-        """Persistent workers draw a seed when they start, which the saved run has behind it."""
+        """Start the persistent workers now: they draw a seed, as the saved run already has."""
         trainer = self._trainer
         several = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else {}
         for key in self._evaluation_workers:
@@ -162,7 +162,7 @@ def global_batch(args: Any) -> int:
 
 
 def _state_values(state: Any) -> dict[str, Any]:
-    """With the numbers and strings that a subclass or a callback has added to the state."""
+    """The state's fields, and the numbers and strings that a subclass or a callback has added."""
     added = {
         name: value
         for name, value in vars(state).items()
@@ -205,7 +205,7 @@ def _state_of(callback: Any) -> Any:
 
 
 def _load_into(callback: Any, state: Any) -> None:
-    """In place, unlike Trainer's own resume: the script may refer to the callback."""
+    """Load ``state`` in place, unlike Trainer's own resume: the script may hold the callback."""
     if has_state(callback):
         callback.load_state_dict(state)
         return

@@ -53,7 +53,7 @@ class _SkippedBatch(Exception):
 
 
 class LightningAdapter:
-    """Raises SessionError if the trainer's settings are not supported."""
+    """Drives one Lightning ``Trainer``.  Raises SessionError for unsupported settings."""
 
     def __init__(self, trainer: Any, attachment: Attachment) -> None:
         modules = {kind.__module__ for kind in type(trainer).__mro__}
@@ -214,7 +214,7 @@ class LightningAdapter:
         self._count_skipped_batch(fetcher.done)
 
     def _count_skipped_batch(self, last_of_epoch: bool) -> None:
-        """As Lightning does for a batch that is None, but ``global_step`` advances too."""
+        """Count a batch as Lightning counts one that is None, but advance ``global_step`` too."""
         loop, driver = self._trainer.fit_loop.epoch_loop, self._driver
         loop.batch_progress.increment_by(1, is_last_batch=last_of_epoch)
         loop.update_lr_schedulers("step", update_plateau_schedulers=False)
@@ -250,7 +250,7 @@ class LightningAdapter:
         return self._driver.checked(validate)
 
     def _validation_is_due(self) -> bool:
-        """Lightning also validates because it is about to stop."""
+        """Whether Lightning would validate now even if it were not about to stop."""
         trainer, loop = self._trainer, self._trainer.fit_loop
         trainer.should_stop = False
         due = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
@@ -333,7 +333,7 @@ class _Fetches:
 
 
 def _training_datasets(source: Any) -> list[Any]:
-    """Without calling ``train_dataloader()``, which may draw random numbers."""
+    """Find the datasets without calling ``train_dataloader()``, which may draw random numbers."""
     if not hasattr(source, "train_dataloader"):
         return datasets_of(SimpleNamespace(loaders=source))
     values = (one for name, one in vars(source).items() if not _NOT_TRAINING.search(name))

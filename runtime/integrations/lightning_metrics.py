@@ -16,7 +16,7 @@ _NEWEST_VALUES = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics
 
 
 class LoggedMetrics:
-    """Saves and loads them for one trainer."""
+    """Saves and loads one trainer's accumulated metrics."""
 
     def __init__(self, trainer: Any, package: str) -> None:
         self._trainer = trainer

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from ftrain.runtime.integrations.lightning_metrics import LoggedMetrics
 from ftrain.runtime.state.fsdp1 import local_state_dict
 
-# Of ModelCheckpoint.  Its default folder is numbered anew by each process.
+# ModelCheckpoint's attributes.  Its default folder is numbered anew by each process.
 _CHECKPOINT_FIELDS = (
     "dirpath",
     "current_score",
@@ -84,7 +84,7 @@ class FitProgress:
         self._metrics.load(saved["metrics"])
 
     def objects(self) -> list[Any]:
-        """Those whose attributes the script's hooks may use."""
+        """The objects whose attributes the script's hooks may use."""
         trainer = self._trainer
         return [trainer, trainer.lightning_module, trainer.datamodule, *trainer.callbacks]
 
@@ -100,7 +100,7 @@ class FitProgress:
         return [trainer.strategy.reduce_boolean_decision(one, all=False) for one in met]
 
     def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
-        """Checkpoint callbacks keep the files that they have written since ``before``."""
+        """``saved`` as it was ``before`` a pause, but checkpoint callbacks keep newer files."""
         state = saved | before | {k: saved[k] for k in ("checkpoints", "batches_that_stepped")}
         writers = {key: saved["callbacks"][key] for key in saved["checkpoints"]}
         return state | {"callbacks": state["callbacks"] | writers}
@@ -129,7 +129,7 @@ class FitProgress:
                 iter(loader)
 
     def _validation_loaders(self) -> list[DataLoader[Any]]:
-        """Those with persistent workers."""
+        """The validation loaders that have persistent workers."""
         combined = self._trainer.fit_loop.epoch_loop.val_loop._combined_loader
         loaders = combined.flattened if combined is not None else ()
         return [one for one in loaders if isinstance(one, DataLoader) and one.persistent_workers]
@@ -211,7 +211,7 @@ def _numbers(counter: Any) -> Iterator[tuple[str, int]]:
 
 
 def _has_checkpoint_hooks(owner: Any, package: str) -> bool:
-    """Both: a hook that only saves is not about state, and may write files."""
+    """Whether it overrides both hooks.  One that only saves holds no state, and may write files."""
     return all(_overrides(owner, f"on_{verb}_checkpoint", package) for verb in ("save", "load"))
 
 

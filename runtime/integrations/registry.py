@@ -53,7 +53,7 @@ BUILT_IN: tuple[AnyAdapter, ...] = (
 
 @cache
 def all_adapters() -> tuple[AnyAdapter, ...]:
-    """Those of the entry points, then the built-in ones.  Warns of entry points that are broken."""
+    """The entry points' adapters, then the built-in ones.  Warns of broken entry points."""
     found = []
     for point in _entry_points():
         try:

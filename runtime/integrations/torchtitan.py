@@ -18,7 +18,7 @@ from ftrain.runtime.session import driven
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
-# Of the objects in torchtitan's checkpoints, those that the Session gets in another form.
+# The objects in torchtitan's checkpoints that the Session gets in another form.
 _OWN_STATES = frozenset({"model", "optimizer", "lr_scheduler", "train_state", "dataloader", "ema"})
 # Buffers of expert routers.  Each update either zeroes or ignores them, so they need no saving.
 _STEP_COUNTS = ("tokens_per_expert_E", "required_bias_histogram_EB", "_cumulative_expert_counts_E")
@@ -89,7 +89,7 @@ class TitanAdapter:
 
     @property
     def _microbatches(self) -> int:
-        """Of one step, on this rank."""
+        """The number of micro-batches in one step on this rank."""
         return int(self._trainer.gradient_accumulation_steps * self._trainer.num_pp_microbatches)
 
     def _should_continue(self, original: Callable[[], bool]) -> bool:

@@ -76,7 +76,7 @@ class Journal:
         new: Iterable[str] = (),
         copy: bool = False,
     ) -> Iterator[None]:
-        """Around code that may write or delete ``paths``, and that creates ``new``.
+        """Wrap code that may write or delete ``paths``, and that creates ``new``.
 
         Args:
             restorable: the steps that a restore may return to.  Nothing is kept for earlier ones.

@@ -32,7 +32,7 @@ _INEXACT = {
 
 
 def subclass_of(trainer: Any) -> Subclass:
-    """Warns of what a restart does not repeat exactly."""
+    """Describe the trainer's subclass, and warn of what a restart does not repeat exactly."""
     batching = [getattr(trainer.args, name, None) for name in _BATCHING]
     if not any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
         return Subclass(trainer, batching)
@@ -56,7 +56,7 @@ def subclass_of(trainer: Any) -> Subclass:
 
 
 def _loses_evaluation_reference(trainer: Any) -> bool:
-    """DPO and KTO of TRL 0.24 compute it at the first evaluation, with the model in training."""
+    """TRL 0.24's DPO and KTO compute the reference at the first evaluation, from the live model."""
     own = vars(trainer)
     lazy = "_precomputed_eval_ref_log_probs" in own and own.get("precompute_ref_log_probs")
     has_reference = own.get("ref_model") is not None or own.get("is_peft_model")

@@ -60,7 +60,7 @@ class TimeLost:
 
 
 def name_ranks(ranks: Collection[int], node_of: Mapping[int, int]) -> str:
-    """As in "rank 5 (node 1)" or "ranks 0, 1 and 6 more"."""
+    """Name ranks for a message, as in "rank 5 (node 1)" or "ranks 0, 1 and 6 more"."""
     ordered = sorted(ranks)
     if len(ordered) == 1:
         where = f" (node {node_of[ordered[0]]})" if ordered[0] in node_of else ""
@@ -72,7 +72,7 @@ def name_ranks(ranks: Collection[int], node_of: Mapping[int, int]) -> str:
 def failures_of(
     kind: FailureKind, ranks: Collection[int], text: str, node_of: Mapping[int, int]
 ) -> tuple[RankFailure, ...]:
-    """One failure restarts all ranks. With a second node's, no single node takes the blame."""
+    """Failures on up to two nodes: one restarts all ranks, and two blame no single node."""
     first = {node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
     return tuple(
         RankFailure(rank, kind, text, 0, job_wide=True) for rank in sorted(first.values())[:2]

@@ -115,7 +115,7 @@ class HangRules:
         return min(self.graph.stalled[rank].stalled_s for rank in wait.pending)
 
     def _mismatch(self) -> Diagnosis | None:
-        """In any phase.  Outside the steps, a script may abandon asynchronous operations."""
+        """Find unequal calls in any phase.  Outside the steps, async ones may just be abandoned."""
         for wait in self.graph.waits:
             if not (odd := wait.odd_ranks()):
                 continue

@@ -120,7 +120,7 @@ class IdleRules:
         )
 
     def long_wait(self, ranks: Collection[QuietRank]) -> Iterator[LongWait]:
-        """Where :meth:`judge` finds nothing: at the timeout, and each time the wait has doubled."""
+        """Report a wait that :meth:`judge` allows: at the timeout, and whenever it has doubled."""
         waiting = {state.rank: state.waiting_s for state in ranks if state.waiting_s}
         waited_s = max(waiting.values(), default=0.0)
         if any(state.idle_allowed for state in ranks):

@@ -59,7 +59,7 @@ class LinkFault:
 
     @property
     def name(self) -> str:
-        """As the subject of a sentence, in the singular."""
+        """The fault's location, as the singular subject of a sentence."""
         node = self.nodes[0]
         if self.location is Location.SENDER:
             return f"the sending side of node {node}"

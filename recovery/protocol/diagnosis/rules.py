@@ -72,7 +72,7 @@ class DiagnosisRules:
 
     @property
     def epoch(self) -> int:
-        """Of the ranks that are being judged; 0 before the first report."""
+        """The generation that is being judged; 0 before the first report."""
         return 0 if self._generation is None else self._generation.epoch
 
     @property

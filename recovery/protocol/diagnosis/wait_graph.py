@@ -32,12 +32,12 @@ class Wait:
 
     @property
     def operation(self) -> PendingCollective:
-        """As the lowest rank has it."""
+        """The operation as the lowest waiting rank has called it."""
         return self.pending[min(self.pending)]
 
     @property
     def name(self) -> str:
-        """As in "all_reduce 12"."""
+        """The operation and its sequence number, as in "all_reduce 12"."""
         return f"{self.operation.operation} {self.sequence}"
 
     def odd_ranks(self) -> tuple[int, ...]:
@@ -94,7 +94,7 @@ class WaitGraph:
         ]
 
     def _gpu_waits_for_a_rank(self, rank: int) -> bool:
-        """Of several operations that a GPU waits for at once, some may have completed."""
+        """Whether the GPU may await an absent rank; its other operations may have completed."""
         on_gpu = self.stalled[rank].gpu_stalled_s > 0
         return on_gpu and any(wait.absent or not wait.known for wait in self.waits_of(rank))
 
@@ -130,7 +130,7 @@ class WaitGraph:
 
 
 def _members(group: GroupProgress, stalled: Mapping[int, StalledRank]) -> frozenset[int]:
-    """Of a group that is not evenly spaced, only those that have reported it."""
+    """The group's ranks; if they are not evenly spaced, only those that have reported it."""
     if group.stride:
         return frozenset(range(group.first, group.first + group.stride * group.size, group.stride))
     return frozenset(

@@ -35,7 +35,7 @@ _NOT_SEARCHED = (type, ModuleType, FunctionType, str, bytes, int, float)
 
 @observer(Order.STATE + 9)
 class KeptByName(StepObserver):
-    """Looks twice: start-up hooks must see restored values, and may create further attributes."""
+    """Applies ``recovery.keep`` twice: start-up hooks need restored values, and may add more."""
 
     def __init__(self, lifecycle: StepControl) -> None:
         super().__init__(lifecycle)
@@ -61,7 +61,7 @@ class KeptByName(StepObserver):
             KEPT.before_start = lambda: None
 
     def _require_all(self) -> None:
-        """This time, also among all else that the restart check can name."""
+        """Apply the entries to all that the restart check can name; raise if one fails."""
         run = self._run
         reach = Reach(look := look_at(run, instances=INSTANCES_MAX))
         reach.search({**run.training.objects, **run.training.optimizers})
@@ -79,9 +79,7 @@ def keep_by_name(
 ) -> list[str]:
     """Keep what the entries name; returns a message for each entry that matches nothing.
 
-    Args:
-        further: objects besides those that ``roots`` lead to.
-        look: has the variables of the functions on the stack.
+    Searches what ``roots`` lead to, the ``further`` objects, and the stack's variables in ``look``.
     """
     objects, problems = list({id(o): o for o in (*_reachable(roots), *further)}.values()), []
     for entry in entries:
@@ -117,7 +115,7 @@ def _keep_variable(name: str, variable: str, objects: list[Any], look: Look) -> 
 
 
 def _keep_local(module: str, name: str, objects: list[Any], look: Look) -> bool:
-    """Returns whether there is one."""
+    """Keep a local or closure variable; returns whether it was found."""
     functions = [one for one in objects if type(one) is FunctionType and one.__module__ == module]
     if closures := [one for one in functions if name in one.__code__.co_freevars]:
         for function in closures:
@@ -202,7 +200,7 @@ def _reachable(roots: Iterable[Any]) -> list[Any]:
 
 
 def _attributes(value: object) -> list[Any]:
-    """Without running the object's own code."""
+    """The first attribute values of ``value``, read without running its code."""
     try:
         return list(islice(object.__getattribute__(value, "__dict__").values(), _ITEMS_MAX))
     except AttributeError:

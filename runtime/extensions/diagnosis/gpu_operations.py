@@ -117,7 +117,7 @@ class GpuQueue:
 
 
 def _awaited(running: list[GpuOperation]) -> GpuOperation | None:
-    """Of several in one wait, as DDP's buckets are, only the last is sure to be incomplete."""
+    """The operation awaited; of several in one wait (DDP), only the last is surely incomplete."""
     span = next(filter(None, (one.holding_span for one in running)), None)
     if span is None:
         return None

@@ -176,7 +176,7 @@ class CollectiveRecorder:
             return stream.gpu_queue.add(operation, nbytes, call, peer)
 
     def expect_wait(self, operation: GpuOperation) -> None:
-        """The operation is asynchronous."""
+        """Note an asynchronous operation, which the script may wait for later."""
         with self._lock:
             self._unwaited.append(operation)
 

@@ -96,7 +96,7 @@ class RankTelemetry:
         models: Mapping[str, torch.nn.Module],
         warn: Callable[[str], None],
     ) -> RankTelemetry | None:
-        """None where nobody would read it, or no other rank could be compared."""
+        """Start recording; None if nobody would read it, or no other rank could be compared."""
         detection = environment.config.detection
         wanted = detection.enabled and detection.diagnosis and environment.world_size > 1
         if not wanted or environment.context is None or missing(DIAGNOSIS):

@@ -52,7 +52,7 @@ def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> 
 def identify(
     run: RunState, call: TrainerCall, position: int, environment: RankEnvironment
 ) -> tuple[Identity, Weights | None]:
-    """Before any restore.  The weights are None if they can't be compared."""
+    """Describe what is about to train, before any restore.  Incomparable weights are None."""
     datasets = datasets_of(run.data.data) if call.datasets is None else call.datasets
     weights = None if call.from_checkpoint else guarded(FINGERPRINTS)(Weights.of)(run.training)
     fields = place_of(call, position, environment)
@@ -69,7 +69,7 @@ def identify(
 
 
 def limit_of(value: Any) -> float | None:
-    """None for the values with which trainers turn a limit off."""
+    """A trainer's limit as a float; None for the values that turn a limit off."""
     return float(value) if value is not None and 0 <= value < math.inf else None
 
 
@@ -79,7 +79,7 @@ def _data(datasets: list[Any]) -> dict[str, Any]:
 
 
 def _settings(run: RunState) -> dict[str, str]:
-    """A scheduler may have scaled ``lr`` already."""
+    """The optimizers' settings, preferring ``initial_lr``: a scheduler may have scaled ``lr``."""
     groups = [g for one in run.training.hookable() for g in getattr(one, "param_groups", ())]
     groups = [{**group, "lr": group.get("initial_lr", group.get("lr"))} for group in groups]
     values = {
@@ -90,7 +90,7 @@ def _settings(run: RunState) -> dict[str, str]:
 
 
 def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
-    """Other settings, such as integers, mostly say how to log, evaluate or load the data."""
+    """The float and well-known settings.  Others mostly say how to log, evaluate or load data."""
     return {
         name: str(getattr(value, "value", value))
         for name, value in settings.items()
@@ -99,7 +99,7 @@ def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
 
 
 def changes_of(saved: Identity, now: Identity) -> Changes:
-    """Without the weights.  Settings may follow the number of ranks."""
+    """How ``now`` differs from ``saved``, weights aside.  Settings may follow the world size."""
     same_size, both_trainers = saved.world_size == now.world_size, saved.trainer and now.trainer
     is_other_model = same_size and now.topology and saved.topology != now.topology
     output = (

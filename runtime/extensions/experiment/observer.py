@@ -130,7 +130,7 @@ class ExperimentObserver(StepObserver):
             barrier.wait(Point.LOADED)
 
     def _await_checkpoint(self, step: int, barrier: RestoreBarrier) -> None:
-        """For as long as its files grow.  A stop saves the same snapshot."""
+        """Wait for the checkpoint while its files grow, or for a stop, which saves it too."""
         folder, pause_s = Path(self._experiment.directory), _POLL_S_MIN
         timeout_s = self._generation.environment.config.checkpoint.stall_timeout_s
         changed_s, stamp = time.monotonic(), 0
@@ -147,7 +147,7 @@ class ExperimentObserver(StepObserver):
             pause_s = min(1.2 * pause_s, _POLL_S_MAX)
 
     def _ended(self, previous: Record) -> Record:
-        """Pin its newest checkpoint."""
+        """The previous trainer's final record.  Pins its newest checkpoint."""
         identity = replace(previous.identity, weights=thinned(previous.identity.weights))
         previous = replace(previous, identity=identity, last_step=self._history.step)
         store, key = DurableStore(self._claimed_directory()), previous.checkpoint

@@ -76,7 +76,7 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class Experiment(Owner):
-    """Of one Session.  ``call``: the trainer that has created it; None if the script has."""
+    """Chooses a Session's saved state.  ``call``: the trainer that created the Session, if any."""
 
     def __init__(
         self, run: RunState, environment: RankEnvironment, directory: str, call: TrainerCall | None
@@ -204,7 +204,7 @@ class Experiment(Owner):
             note(text)
 
     def _continued(self, own: Record) -> Record:
-        """The weights stay those that training began with."""
+        """``own`` updated for this launch.  The weights stay those that training began with."""
         accepted = own.accepted
         if self._weights and own.identity.weights != self._now.weights:
             accepted = tuple(dict.fromkeys((self._weights.digest, *accepted)))[:_ACCEPTED_MAX]
@@ -222,7 +222,7 @@ class Experiment(Owner):
     # ---- rank 0's choice
 
     def _choose(self, barrier: RestoreBarrier, read: ReadSaved | None) -> Source | None:
-        """None: rank 0 has failed."""
+        """Get rank 0's choice of the state to restore; None if rank 0 has failed."""
         self._notes = []
         if self.call is None:
             self.choice = Choice()

@@ -82,7 +82,7 @@ def _targets(frame: FrameType) -> Iterator[str]:
 
 
 def _text(value: Any, depth: int) -> str:
-    """Empty for a value that may be large, or differ between processes."""
+    """``value`` as text; empty if it may be large, or differ between processes."""
     if isinstance(value, int | float | np.number):
         return str(value)
     if isinstance(value, str | os.PathLike):
@@ -100,7 +100,7 @@ def _text(value: Any, depth: int) -> str:
 
 
 def without_generated(text: str) -> str:
-    """With ``*`` for what a program makes anew in each start, such as a time stamp."""
+    """``text`` with ``*`` for what a program makes anew in each start, such as a time stamp."""
     temporary = re.escape(tempfile.gettempdir())
     return _GENERATED.sub("*", re.sub(rf"({temporary}/tmp)\w{{8}}\b", r"\1*", text))
 
@@ -117,7 +117,7 @@ def output_of(trainer: object) -> str:
 
 
 def is_same_output(saved: Identity, now: Identity) -> bool:
-    """Also if the folder was moved, or copied together with the run directory."""
+    """Whether the output folder is the same, even if moved, or copied with the run directory."""
     pairs = [(saved.output, now.output), (saved.output_from_run, now.output_from_run)]
     if not (saved.output and now.output) or any(
         without_generated(old) == without_generated(new) for old, new in pairs

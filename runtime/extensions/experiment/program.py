@@ -36,7 +36,7 @@ class TrainerCall:
 
 @dataclass(slots=True)
 class History:
-    """Of one checkpoint directory."""
+    """The trainers of one checkpoint directory."""
 
     records: list[Record] = field(default_factory=list)  # only rank 0 has all
     used: set[int] = field(default_factory=set)  # the numbers of this process's trainers
@@ -57,7 +57,7 @@ class Program:
         self._histories: dict[str, History] = {}
 
     def history(self, directory: str) -> History:
-        """Under plain python, each trainer may have a directory of its own."""
+        """The history of ``directory``.  Under plain python, each trainer may have its own."""
         return self._histories.setdefault(directory, History())
 
     def begin(self, *, is_trainer: bool) -> None:

@@ -76,7 +76,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def encode(records: Sequence[Record]) -> bytes:
-    """For a snapshot."""
+    """Serialize the records for a snapshot."""
     return msgspec.msgpack.encode(records)
 
 
@@ -101,6 +101,6 @@ def read_trainers(directory: str | os.PathLike[str]) -> list[Record]:
 
 
 def several_trainers(directory: str | os.PathLike[str]) -> list[Record]:
-    """As :func:`read_trainers`, but empty for a run with one trainer, which needs no label."""
+    """The result of :func:`read_trainers`; empty for a single trainer, which needs no label."""
     found = read_trainers(directory)
     return found if len(found) > 1 else []

@@ -35,12 +35,12 @@ class OtherWeights:
 
     @property
     def meant(self) -> bool:
-        """Whether the script may want to train from them."""
+        """Whether the script may want to train from these weights."""
         return bool(self.names) and self.origin is not Origin.RANDOM
 
     @property
     def loaded(self) -> bool:
-        """Whether it certainly does."""
+        """Whether the script has loaded these weights, and so surely wants to train from them."""
         return bool(self.names) and self.origin is Origin.LOADED
 
 
@@ -61,7 +61,7 @@ class Changes:
     trainable: OtherWeights = field(default_factory=OtherWeights)
 
     def texts(self) -> list[str]:
-        """All of them, for a message."""
+        """Descriptions of the changes, for a message."""
         frozen = self.frozen and f"the frozen weights {self.frozen}"
         trainable = self.trainable and f"the initial weights {self.trainable}"
         found = (self.loop, self.trainer, self.model, frozen, trainable, self.data, self.output)

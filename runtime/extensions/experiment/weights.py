@@ -84,7 +84,7 @@ class Weights:
 
     @staticmethod
     def of(training: TrainingState) -> Weights:
-        """As they are now.  It reads a few elements of each, and waits for a GPU once."""
+        """Fingerprint the current weights, from a few elements of each.  Waits for a GPU once."""
         loaded = {
             id(module._parameters.get(name))
             for model in training.models.values()
@@ -106,7 +106,7 @@ class Weights:
 
     @property
     def digest(self) -> str:
-        """Of all values."""
+        """One digest of all tensors' sampled values."""
         return xxhash.xxh3_64_hexdigest(self.rows["spread"].tobytes())
 
     def compare(self, saved: bytes, read: ReadSaved | None) -> tuple[OtherWeights, OtherWeights]:
@@ -153,7 +153,7 @@ def thinned(encoded: bytes) -> bytes:
 
 
 def _digests(tensors: list[StateTensor], unread: Collection[int]) -> list[tuple[int, ...]]:
-    """Reading a weight whose initialization was skipped would compute it."""
+    """Hash each tensor, without reading ``unread``: that would compute a skipped initialization."""
     nothing = torch.empty(0, device="cpu")
     with torch._C.DisableTorchFunction():
         whole = [nothing if n in unread else one.tensor for n, one in enumerate(tensors)]

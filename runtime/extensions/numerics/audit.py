@@ -55,7 +55,7 @@ class AuditObserver(StepObserver):
             self._auditor.turn_off()
 
     def before_snapshot(self) -> None:
-        """Unlike :meth:`step_ended`, this is also called on a rank that asks for a rollback."""
+        """Advance the auditor.  Unlike :meth:`step_ended`, it also runs before a rollback."""
         if self._lifecycle.stepped:
             self._auditor.at_boundary(self._run.step)
         if self._auditor.start == self._run.step and self._lifecycle.skips.due(self._run.step):

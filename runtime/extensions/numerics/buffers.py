@@ -13,8 +13,7 @@ from ftrain.runtime.state.modules import buffers_of
 
 
 class BufferWatch:
-    """Infinities are normal in buffers (minimum and maximum trackers), and so is NaN in a buffer
-    that had it at the first :meth:`start`."""
+    """Warns of NaN that is new since the first :meth:`start`.  Inf is normal (min/max buffers)."""
 
     def __init__(self, models: Mapping[str, torch.nn.Module], warn: Callable[[str], None]) -> None:
         self._models, self._warn = models, warn

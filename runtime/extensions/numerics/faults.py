@@ -89,7 +89,7 @@ class NumericalFaultObserver(StepObserver):
             self._hooks.close()
 
     def close(self) -> None:
-        """Remove those of an open step."""
+        """Remove the hooks of an open step."""
         self._hooks.close()
 
     def _fires(self, fault: PostedFault) -> bool:

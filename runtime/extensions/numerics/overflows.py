@@ -103,7 +103,7 @@ class OverflowObserver(StepObserver):
         return NumericsError(_stopped_text(self._streak), FailureKind.OVERFLOW, self._streak.step)
 
     def _add(self, update: ScaledUpdate | None) -> None:
-        """Of several optimizers in a step, one that is skipped counts."""
+        """Record an optimizer's update.  Of several in a step, one that is skipped counts."""
         if update is None or in_cuda_graph():
             return
         scale = update.scale

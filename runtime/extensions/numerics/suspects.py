@@ -14,8 +14,7 @@ from ftrain.runtime.state.sharding import local_part
 
 
 class SuspectUpdates:
-    """Such an update is harmless if a scaler or the script has left it out, so it is only a reason
-    to check the state before the next snapshot does."""
+    """Non-finite updates, which may have been skipped, and so only prompt an early state check."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[int, list[Any], StreamEvents]] = deque()

@@ -66,7 +66,7 @@ class _AdoptionObserver(StepObserver):
         self._lifecycle.warn(f"this run continues the script's training at step {run.step}{where}")
 
     def loop_started(self) -> None:
-        """Only now, because a script may load its checkpoint after it has created the Session."""
+        """Warn of a doubtful start, only now: a script may load after creating its Session."""
         run, warn = self._run, self._lifecycle.warn
         if run.random is not None or run.training.owner.is_trainer or run.training.rank:
             return

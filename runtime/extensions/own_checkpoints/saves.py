@@ -25,7 +25,7 @@ _STEPS_UNTIL_MATCH = 10  # after a save, in which the script may rename or compl
 
 
 def watch_saves(context: RankContext, rank: int, counter: StepCounter | None) -> Patches:
-    """Before the script.  Without ``--resume-from``, the patches end with the ``counter``."""
+    """Patch ``torch.save`` before the script; without ``--resume-from``, until ``counter`` ends."""
     launch, patches = context.config.launch, Patches(OWN_SAVES)
     listeners: list[Callable[[str], object]] = []
     if counter is not None:

@@ -11,7 +11,7 @@ from ftrain.runtime.state.sharding import local_part
 
 
 def gradient_norm(parameters: Iterable[torch.Tensor]) -> float:
-    """The L2 norm of all their gradients together."""
+    """The L2 norm of all gradients of ``parameters`` together."""
     return float(gradient_norm_on(parameters, torch.device("cpu")))
 
 

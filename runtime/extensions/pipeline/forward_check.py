@@ -30,7 +30,7 @@ from ftrain.runtime.extensions.pipeline.route import (
     without_trace,
 )
 
-# Of the output's norm.  Equal computations may use different kernels, and a GPU may use TF32.
+# Relative to the output's norm.  Equal computations may use different kernels, or TF32 on a GPU.
 _TOLERANCES = {torch.bfloat16: 5e-2, torch.float16: 1e-2}
 _TOLERANCE_CPU, _TOLERANCE_GPU = 1e-4, 2e-3
 _TARGET_NAMES = ("target", "targets", "labels", "y")
@@ -283,7 +283,7 @@ def _error(expected: Tensor, found: Tensor, counted: Tensor | None = None) -> fl
 
 @contextmanager
 def _evaluating(root: nn.Module, device: torch.device) -> Iterator[None]:
-    """Without dropout, and without a lasting effect on the run."""
+    """Run the block without dropout, and without a lasting effect on the run."""
     with ExitStack() as stack:
         stack.enter_context(torch.no_grad())
         stack.enter_context(without_trace(root, device))

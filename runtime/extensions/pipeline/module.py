@@ -374,7 +374,7 @@ class Pipeline(ModelPart):
         )
 
     def _by_path(self, units: Sequence[str]) -> dict[str, nn.Module]:
-        """These modules and all in them."""
+        """The modules at these paths and their submodules, by path."""
         return {
             path: module
             for unit in units

@@ -50,7 +50,7 @@ class Ranks:
         return tuple(sorted(self.of_stage[s][r] for s in stages for r in chosen))
 
     def group(self, ranks: tuple[int, ...]) -> dist.ProcessGroup | None:
-        """Their process group, which all ranks must ask for in one order.  None: one or all."""
+        """The process group of ``ranks``; None for one or all.  All must ask in the same order."""
         if ranks not in self._groups:
             self._groups[ranks] = dist.new_group(ranks) if 1 < len(ranks) < self.count else None
         return self._groups[ranks]

@@ -43,7 +43,7 @@ class StageState:
 
     @staticmethod
     def of(state: TrainingState) -> StageState | None:
-        """That of a Session whose model is a Pipeline."""
+        """The stage's state, if the Session's model is a Pipeline."""
         return state.objects.get(STAGE)
 
     @property
@@ -148,7 +148,7 @@ class StageState:
         self._fresh = {}
 
     def _averaged(self) -> list[torch.Tensor]:
-        """With ``initial`` none: the restore has left a lost stage as the script made it."""
+        """The parameters to average; none with ``initial``, which keeps the script's weights."""
         parameters = self.pipeline.block_parameters().values()
         return [] if self.pipeline.recovery.rebuild == "initial" else list(parameters)
 

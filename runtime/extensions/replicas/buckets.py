@@ -22,11 +22,9 @@ all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_te
 
 
 class Bucket:
-    """Some parameters' gradients, one dtype, in one flat tensor; behind them ``words`` numbers of
-    whoever sends it.
+    """Gradients of one dtype in one flat tensor, followed by ``words`` numbers of metadata.
 
-    Args:
-        group: ranks that have the same gradients; None: nobody else of this replica group has them.
+    ``group``: the ranks that have the same gradients; None if only this rank has them.
     """
 
     def __init__(
@@ -69,7 +67,7 @@ class Bucket:
         copy_all(copies)
 
     def carry(self) -> None:
-        """What was summed is part of a larger sum: keep it."""
+        """Keep the current sum, to add it to the next round's."""
         self.words.zero_()
         self._carried = self.share.clone()
 
@@ -89,8 +87,7 @@ class Bucket:
         all_gather(self._gathered, share, self._group)
 
     def unpack(self, weight: float, wanted: Sequence[bool]) -> None:
-        """Make the sum over all members the gradients, divided by ``weight``; where nobody had one
-        (not ``wanted``) there stays none."""
+        """Set the gradients to the members' sum over ``weight``; None where not ``wanted``."""
         source = self.flat if self._gathered is None else self._gathered
         self._carried = self._gathered = None
         flats = torch.split(source[: sum(self._sizes)], self._sizes) if self._sizes else ()
@@ -114,8 +111,7 @@ class Bucket:
 def _overlaps(
     sizes: Sequence[int], flats: Sequence[torch.Tensor], first: int, stop: int
 ) -> Iterable[tuple[int, int, torch.Tensor]]:
-    """Of which parameters something lies between two elements of the flat tensor: which one, from
-    where on, and the place for it."""
+    """The index, offset and view of each parameter's part of the flat range ``first:stop``."""
     at = 0
     for number, (size, flat) in enumerate(zip(sizes, flats, strict=True)):
         start, end = max(0, first - at), min(size, stop - at)

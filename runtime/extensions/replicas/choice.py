@@ -13,7 +13,7 @@ from ftrain.runtime.step.strategy import ReplicaStrategy, StrategyContext
 def open_strategy(
     context: StrategyContext, environment: RankEnvironment, replicas: str | None
 ) -> ReplicaStrategy:
-    """``replicas`` is the Session's argument."""
+    """Create the strategy that ``Session(replicas=)`` names."""
     place = fleet_place(environment, replicas)
     if place is None:
         return ReplicaStrategy(context)

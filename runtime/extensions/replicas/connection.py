@@ -53,11 +53,8 @@ class FleetPlace:
 class FleetConnection:
     """The ring endpoint, the state server and the group's store of one rank.
 
-    Args:
-        terms: the settings that must match in all groups.
-        ending: whether this group is about to leave, and waits for no more groups.
-
-    Raises PeerLostError if the group's other ranks do not connect.
+    ``terms`` must match in all groups.  Once ``ending()``, this group is leaving and waits for no
+    more groups.  Raises PeerLostError if the group's other ranks do not connect.
     """
 
     def __init__(

@@ -19,12 +19,9 @@ _VALUE_BYTES_MAX = 4 << 20  # the store refuses 8 MiB
 
 
 class Formation:
-    """One rank's view of the store that its group has met in, which each formation has anew.
+    """A rank's client of its group's ``store`` (host:port), which is new in each generation.
 
-    Args:
-        store: host:port; of no use to a single rank.
-
-    All methods raise PeerLostError when the others don't come.
+    A single rank needs no store.  All methods raise PeerLostError if the others don't arrive.
     """
 
     def __init__(self, store: str, rank: int, ranks: int) -> None:
@@ -49,11 +46,11 @@ class Formation:
         return [self._told(f"address{rank}", own, by=rank) for rank in range(self._ranks)]
 
     def members(self, own: tuple[int, ...]) -> tuple[int, ...]:
-        """Those that the first rank knows: a member may be lost between two ranks' looks."""
+        """The fleet's members as rank 0 sees them: one may be lost between two ranks' looks."""
         return tuple(map(int, self._told("members", " ".join(map(str, own)), by=0).split()))
 
     def first_value(self, key: str, own: str) -> str:
-        """What the first rank said that came to this, for all ranks."""
+        """The ``own`` value of whichever rank calls this first with ``key``."""
         if self._store is None:
             return own
         try:
@@ -100,7 +97,7 @@ class Formation:
         return message
 
     def require_equal(self, what: str, own: int) -> None:
-        """Wait until all ranks have said a number; raises FleetLeftError unless it is the same."""
+        """Wait for every rank's number; raises FleetLeftError unless all are equal."""
         said = [self._told(f"{what}{rank}", str(own), by=rank) for rank in range(self._ranks)]
         if len({*said}) > 1:
             raise FleetLeftError(
@@ -109,7 +106,7 @@ class Formation:
             )
 
     def _told(self, key: str, value: str, by: int) -> str:
-        """The value that one of the ranks has."""
+        """The ``value`` of rank ``by``, on every rank."""
         if self._store is None:
             return value
         try:
@@ -122,5 +119,5 @@ class Formation:
 
 
 def _first(error: RuntimeError) -> str:
-    """What a DistError of torch's says, without its stack."""
+    """The error message, without the stack trace that torch appends."""
     return str(error).splitlines()[0]

@@ -58,14 +58,9 @@ class Gathering:
 
 
 class Gradients:
-    """Sums up one rank's gradients with those of its lane, bucket by bucket while backward runs.
+    """Sums one rank's gradients with those of its lane, bucket by bucket while backward runs.
 
-    Args:
-        own: number of this replica group.
-        parameters: of all models, in an order that is equal everywhere.
-        modules: those of DDP among the models.
-        waiting: a context in which this rank stands still for the sake of other groups.
-        rates: learning rates, which have to be equal in all groups.
+    ``own`` is this replica group's number.  See :class:`FleetMember` for the other arguments.
     """
 
     def __init__(
@@ -100,7 +95,7 @@ class Gradients:
             tell_of_reduced(module, self._reduced)
 
     def require_all(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Raise SessionError if some have gradients that were not averaged."""
+        """Raise SessionError if any of ``parameters`` has a gradient that was not averaged."""
         if any(p.grad is not None and id(p) not in self._bucket_of for p in parameters):
             raise SessionError(
                 "parameters that were frozen, or not in the optimizer, when Session was made have "
@@ -109,14 +104,14 @@ class Gradients:
             )
 
     def close(self) -> None:
-        """Take no more notice of backward."""
+        """Remove the gradient hooks."""
         for hook in self._hooks:
             hook.remove()
 
     # ------------------------------------------------------------------ inside backward
 
     def _grown(self, parameter: torch.Tensor) -> None:
-        """A parameter's gradient has grown, on this rank."""
+        """Note that backward has accumulated this parameter's gradient on this rank."""
         now = self.now
         if now is None or self.error is not None:
             return
@@ -138,7 +133,7 @@ class Gradients:
             self._count(now, [parameter])
 
     def _reduced(self, parameters: Sequence[torch.Tensor], grads: Sequence[torch.Tensor]) -> None:
-        """DDP has averaged these in the replica group; by any thread."""
+        """Take gradients that DDP has averaged within the replica group; any thread may call it."""
         now = self.now
         if now is not None and now.outcome is None and self.error is None:
             now.reduced.update((id(p), grad) for p, grad in zip(parameters, grads, strict=True))
@@ -180,14 +175,13 @@ class Gradients:
         self._fleet.add(now.op, make, last=last)
 
     def _brings_sum(self, now: Gathering) -> bool:
-        """Whether this group is the one that adds the sum of the rounds before, which all have that
-        were in it and have stayed: the first of them in the membership in which it is tried."""
+        """Whether this group adds the earlier rounds' sum, as the first member still with it."""
         stayed = (m for m in self._fleet.members if self._fleet.stayed(m, now.since))
         holders = (member for member in stayed if member in now.before)
         return bool(self.done and self._flags) and next(holders, -1) == self._own
 
     def _pass_over(self) -> None:
-        """The end of a backward pass."""
+        """End a backward pass; after the round's last, send the rest and wait for the sum."""
         now = self.now
         assert now is not None
         now.passes, now.begun = now.passes + 1, False
@@ -214,8 +208,7 @@ class Gradients:
             parameter.grad = None
 
     def _say(self, now: Gathering, words: torch.Tensor) -> None:
-        """What this one's gradients count, in which step, how it got there, and which parameters
-        have one."""
+        """Fill ``words``: weight, step, end request, :meth:`_mark`, and which gradients exist."""
         flags = [int(parameter.grad is not None) for parameter in self._parameters]
         weight = now.plan.weight
         if self._brings_sum(now):
@@ -224,15 +217,14 @@ class Gradients:
         words.copy_(torch.tensor([weight, now.step % _MODULO, now.ends, *self._mark(), *flags]))
 
     def _mark(self) -> tuple[int, int]:
-        """Whether it is known how this group came from the sum before to this one, and a number
-        that is another one, most probably, where it did so otherwise."""
+        """1 and a checksum of the updates since the last sum and the rates; (0, 0) if unknown."""
         if self.moves is None or self.replays:
             return 0, 0
         rates = [f"{rate:.9g}" for rate in self._rates()]  # other hosts may differ in the last bit
         return 1, zlib.crc32(repr((self.moves, rates)).encode()) % _MODULO
 
     def _take(self, now: Gathering) -> Outcome:
-        """All groups have the sum: make of it what the batch's rule says."""
+        """Check the completed sum, and apply the batch policy to it."""
         weight, steps, ends, known, marks, *flags = map(int, self._buckets[-1].words.tolist())
         members, now.ends = now.op.handle.members, ends > 0
         if steps != len(members) * (now.step % _MODULO):

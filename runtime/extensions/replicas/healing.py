@@ -21,12 +21,10 @@ _ASKED_MAX = 64  # at a time
 
 
 class Healing:
-    """One attempt of a newcomer to get the state at the boundary before an average.
+    """A joining rank's attempt to fetch the state before its first average, number ``op``.
 
-    Args:
-        places: of all members, in the ring's order.
-        op: number of the first average that the newcomer takes part in.
-        on_unreachable: called when a member does not answer; it may have failed unnoticed.
+    ``places`` lists all members in ring order.  ``on_unreachable`` is called when one does not
+    answer, since it may have failed unnoticed.
     """
 
     def __init__(
@@ -44,13 +42,11 @@ class Healing:
         self.step = -1  # of the state that was found
 
     def find(self, came_at: int, *, goes_on: Callable[[], bool]) -> bytes | None:
-        """Everything but tensors, from those that have the fleet's state; None: this rank has it.
+        """Find the donors, and return their non-tensor state; None if this rank has the state.
 
-        When all are new, that is the one that came with the newest step, the first of them in the
-        ring.  ``came_at`` is this rank's, -1 if its state is not whole.
-
-        Raises PeerLostError once the membership is not that of ``places`` any more, which
-        ``goes_on`` says; FleetLeftError if nobody has a state that is whole.
+        If all are new, the first in the ring with the newest step has it.  ``came_at`` is this
+        rank's step, or -1 if its state is incomplete.  Raises PeerLostError once ``goes_on`` says
+        that the membership has changed, and FleetLeftError if nobody has a complete state.
         """
         others = [place for place in self._places if place.node != self._own]
         end_s = time.monotonic() + _TIMEOUT_S
@@ -68,13 +64,10 @@ class Healing:
         raise PeerLostError("the fleet's membership changed while its state was being asked for")
 
     def fetch(self, tensors: Sequence[StateTensor]) -> int:
-        """Fill ``tensors`` with what the donors have, each giving a share; returns the bytes.
+        """Fill ``tensors``, a share from each donor, frozen ones only where they differ.
 
-        Of what is frozen only that travels which differs.
-
-        Raises PeerLostError when not all is to be had: then there is anything in the tensors;
-        StateError when the donors have other tensors; CorruptionError when a tensor does not hold
-        what was written to it.
+        Returns the bytes received.  Raises PeerLostError, which leaves the values undefined;
+        StateError if the donors have other tensors; CorruptionError if a write does not verify.
         """
         moving = {one.name for one in tensors if one.changes is not Changes.NEVER}
         live = {one.name: one.tensor for one in tensors}
@@ -85,7 +78,7 @@ class Healing:
         return sum(self._fetcher.received.values())
 
     def _is_first(self, came: dict[int, int]) -> bool:
-        """Whether this rank's state is what all that are new go on from."""
+        """Whether a fleet of only new members continues from this rank's state."""
         best = max(came.values())
         if best < 0:
             raise FleetLeftError(

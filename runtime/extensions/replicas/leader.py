@@ -21,11 +21,9 @@ _RELAYED = (RunEndedError, FleetLeftError, SessionError, UsageError, TimeoutErro
 
 
 class Leader:
-    """Results travel through the group's store: a collective could time out while rank 0 waits
-    for other groups, and would make the host wait for a GPU.
+    """Shares rank 0's results through the group's ``store`` (host:port), unless ``ranks`` is 1.
 
-    Args:
-        store: host:port.  With ``ranks`` = 1 every rank acts for itself.
+    A collective could time out while rank 0 waits for other groups, and would wait for a GPU.
     """
 
     def __init__(self, store: str, rank: int, ranks: int) -> None:

@@ -18,7 +18,7 @@ class Marks:
         self._events: dict[tuple[int, Stream], StreamEvents] = {}
 
     def set(self, bucket: int, parameter: torch.Tensor) -> None:
-        """The present stream will have made its gradient when it comes here."""
+        """Record an event in the current stream, after the kernels that compute the gradient."""
         if parameter.is_cuda:
             gpu = parameter.device
             self._events[bucket, current_stream(gpu)] = StreamEvents([gpu])

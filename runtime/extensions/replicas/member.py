@@ -47,16 +47,13 @@ class FleetMember:
     """Joins the fleet, gets its state, and averages gradients with the others.
 
     Args:
-        parameters: of all models, in an order that is equal everywhere.
-        modules: those of DDP among the models.
-        batch: what makes a step.
-        terms: names and values of what has to be equal in all groups.
-        waiting: a context in which this rank stands still for the sake of other groups.
-        rates: learning rates of now, which have to be equal in all groups.
-        stopping: whether this group is about to stop, and waits for no others any more.
+        parameters: of all models, in the same order in all groups.
+        terms, rates: the settings and current learning rates, which must match in all groups.
+        waiting: a context in which this rank waits for other groups.
+        stopping: whether this group is about to stop, and no longer waits for others.
         end: ends the script at the newest boundary.
 
-    Raises PeerLostError when the other ranks of the group don't come.
+    Raises PeerLostError if the group's other ranks do not connect.
     """
 
     def __init__(
@@ -93,11 +90,10 @@ class FleetMember:
     def join(
         self, step: int, load: Load, note: Callable[[str], None], before: tuple[int, ...] = ()
     ) -> bool:
-        """Come with the state of ``step``; True: it was replaced by the fleet's.
+        """Join with the state of ``step``; returns whether the fleet's state has replaced it.
 
         ``note`` is told why that takes long; ``before`` are the members that made that state.
-
-        Raises FleetLeftError; TimeoutError when the fleet does not let it in; RunEndedError.
+        Raises FleetLeftError, RunEndedError, or TimeoutError if the fleet does not admit it.
         """
         came_at = step
         self._server.came(came_at)
@@ -140,7 +136,7 @@ class FleetMember:
 
     @property
     def averaged(self) -> tuple[int, ...]:
-        """Whose gradients count in the newest sum; behind the last step: who is still there."""
+        """The groups whose gradients count in the newest sum; after the last step, those left."""
         if self._remaining:
             return self._remaining
         now = self._gradients.now
@@ -150,7 +146,7 @@ class FleetMember:
 
     @property
     def members(self) -> tuple[int, ...]:
-        """Who took part in the newest sum."""
+        """The groups that took part in the newest sum."""
         now = self._gradients.now
         if now is None:
             return self._before
@@ -166,7 +162,7 @@ class FleetMember:
 
     @property
     def standing(self) -> dict[str, Any]:
-        """What somebody who comes now has to know of the step that is under way."""
+        """What a joining group has to know about the current step."""
         return {"members": list(self.members), "passes": self._gradients.done}
 
     @property
@@ -178,13 +174,11 @@ class FleetMember:
     def begin(
         self, step: int, describe: Describe, *, ends: bool = False
     ) -> tuple[int, int, int] | None:
-        """A boundary: the next backward's gradients are those of a new round.  Returns how many
-        groups have samples leased in it, this one's place among them, and how many batches they
-        take together; None while gradients are still being gathered.
+        """Open a round at a boundary.  Returns the number of groups that draw samples, this one's
+        index among them, and their total batches; None while gradients are still accumulating.
 
-        Those are the members of the sum before, of which all know the same, whatever some know
-        already of who was lost or has come since.  Who has come draws what the first of them does,
-        in vain: the round is where it takes its place.
+        The groups are the previous sum's members, on which all agree despite later changes.  A
+        group that has just joined draws the first member's batches, which don't count for it.
         """
         self.raise_if_lost()
         now = self._gradients.now
@@ -207,8 +201,9 @@ class FleetMember:
         return len(before), place or 0, quota
 
     def end(self) -> tuple[tuple[int, int], ...]:
-        """The end of a loop's body.  Which batches came to nothing, if the sum is known: the place
-        among the groups of who drew each, and how many batches before the newest one."""
+        """End a loop body.  Once the sum is known, returns the batches that did not count, each as
+        its group's index and its distance from the newest batch.
+        """
         now = self._gradients.now
         if now is not None and now.outcome is None and now.passes == now.body:
             now.skipped = True
@@ -229,7 +224,7 @@ class FleetMember:
         return now is not None and now.outcome is Outcome.NOTHING
 
     def sees_off(self) -> bool:
-        """Whether a group has left in order in the step that was averaged; said once."""
+        """Whether a group has left gracefully in the averaged step; true only once."""
         now = self._gradients.now
         if now is None or now.outcome is None or now.saw_off:
             return False
@@ -237,13 +232,13 @@ class FleetMember:
         return bool(now.gone | now.left)
 
     def agree_to_stop(self, own: bool) -> bool:
-        """What the first rank of the group said of this step: all follow it."""
+        """Whether to stop at this step, as decided by the group's first rank to call it."""
         now = self._gradients.now
         assert now is not None
         return self._formation.first_value(f"stop{now.op.op.number}", str(own)) == str(True)
 
     def moving(self, parameters: Iterable[torch.Tensor]) -> None:
-        """These are about to change."""
+        """Check that the gradients are averaged, before the optimizer updates ``parameters``."""
         self.raise_if_lost()
         now = self._gradients.now
         if now is not None and now.begun:  # some of its gradients may have left already
@@ -264,8 +259,7 @@ class FleetMember:
         self._server.move()
 
     def finish(self, step: int, describe: Describe) -> None:
-        """All groups have made their last step: stay until those that were lost are back, for some
-        seconds, so that they get the state that all end with."""
+        """After the last step, wait some seconds for lost groups to fetch the final state."""
         now = self._gradients.now
         op = now.op if now is not None and now.outcome is None else None  # no batch was left for it
         if now is not None and op is not None and now.skipped:
@@ -293,7 +287,7 @@ class FleetMember:
                 return
 
     def raise_if_lost(self) -> None:
-        """What ended this rank's part in the fleet, not raised inside backward."""
+        """Raise the error that ended this rank's part in the fleet, deferred from backward."""
         error = self._gradients.error
         if isinstance(error, FleetLeftError) and self._stopping():
             self._end()  # it waited for others when the stop came
@@ -310,7 +304,7 @@ class FleetMember:
 
 
 def _nothing(_rank: int, _ranks: int) -> Work:
-    """An operation that says only that all have come to it."""
+    """An empty all-reduce, which serves as a barrier."""
     empty = memoryview(bytearray())
     how = Arithmetic(Reduction.SUM, torch.float32)
     return Work(Kind.ALL_REDUCE, 0, how.dtype.itemsize, empty, empty, how)

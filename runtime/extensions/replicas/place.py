@@ -77,8 +77,7 @@ def fleet_member(
     stopping: Callable[[], bool],
     end: Callable[[], None],
 ) -> FleetMember:
-    """The member at that place, which has yet to join; ``terms``: what else has to be equal in all
-    groups."""
+    """Create the member, which has yet to join; ``terms``: more settings that must match."""
     parameters = parameters_of(optimizers)
     alike = terms_of(batch, optimizers, parameters, terms)
     return FleetMember(

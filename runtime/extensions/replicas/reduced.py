@@ -41,7 +41,7 @@ def tell_of_reduced(module: DistributedDataParallel, tell: Tell) -> bool:
 
 
 def groups_of(modules: Sequence[DistributedDataParallel]) -> dict[int, dist.ProcessGroup]:
-    """For each parameter of theirs, by ``id``, the ranks that have the same gradient of it."""
+    """The DDP process group of each of the modules' parameters, by ``id``."""
     return {
         id(parameter): group
         for module in modules

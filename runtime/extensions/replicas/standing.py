@@ -23,7 +23,7 @@ _WAIT_S = 0.5  # for a boundary, and until it is read, before the newcomer is to
 
 @dataclass(slots=True)
 class _Boundary:
-    """One of them; it is read from when the first newcomer asks."""
+    """The state at one step boundary.  It is read when the first joining rank asks."""
 
     op: int
     step: int
@@ -56,7 +56,7 @@ class Standing:
         return self._server.sent_bytes
 
     def came(self, step: int) -> None:
-        """This rank is new, with the state of this step; -1: with none that is whole."""
+        """Announce that this rank is joining with the state of ``step``; -1: an incomplete one."""
         with self._changed:
             self._came_at = step
 
@@ -80,7 +80,7 @@ class Standing:
             self._here = None
 
     def close(self) -> None:
-        """Give nothing any more."""
+        """Stop serving state."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()

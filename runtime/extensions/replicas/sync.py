@@ -48,12 +48,12 @@ class SyncStrategy(ReplicaStrategy):
 
     @property
     def has_live_copy(self) -> bool:
-        """All groups hold the same state."""
+        """Whether there is another group, since all hold the same state."""
         return len(self.groups) > 1
 
     @property
     def accumulating(self) -> bool:
-        """Depends on the batch policy and on the groups that are present."""
+        """Whether more backward passes follow, given the batch policy and the present groups."""
         return self._member.gathering if self._member is not None else super().accumulating
 
     @property
@@ -102,7 +102,7 @@ class SyncStrategy(ReplicaStrategy):
             context.note(f"took the fleet's state of step {run.step} ({size}{own})")
 
     def expect_passes(self, passes: int) -> None:
-        """The average follows the last of them."""
+        """Average the gradients after ``passes`` backward passes."""
         if self._member is not None:
             self._member.batch = replace(self._context.batch, accumulate=passes)
 

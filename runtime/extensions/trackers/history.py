@@ -89,7 +89,7 @@ class History:
 
     @property
     def in_rank(self) -> bool:
-        """False in a process that the rank has forked."""
+        """Whether this process is the rank itself, and not one that it has forked."""
         return os.getpid() == self._pid
 
     def next_name(self, kind: str) -> str:
@@ -124,7 +124,7 @@ class History:
         return datetime.fromtimestamp(self._read(started_s, time.time()))
 
     def unlogged(self, tracker: str, run: str, keys: Iterable[str]) -> Pending:
-        """Those of ``keys`` that no earlier attempt has logged to ``run`` at this place."""
+        """The ``keys`` that no earlier attempt has logged to ``run`` at this place."""
         if not self.in_rank or threading.current_thread() is not threading.main_thread():
             return Pending(self, None, dict.fromkeys(keys, (0, 0)))  # not in step with training
         if self.discarding:

@@ -23,7 +23,7 @@ _history: History | None = None
 
 @guarded(TRACKERS)
 def follow_trackers(context: RankContext) -> None:
-    """In a rank, before its script runs."""
+    """Install the import hooks in a rank, before its script runs."""
     global _history
     # A launch that finds no checkpoint has a new seed, and so its trackers start new runs.
     folder = Path(context.run_dir, FOLDER, f"{context.formation.seed:012x}")
@@ -47,7 +47,7 @@ def follow_trackers(context: RankContext) -> None:
 
 
 def tracker_history() -> History | None:
-    """This rank's, under ``ftrain launch``."""
+    """This rank's history; None outside ``ftrain launch``."""
     return _history
 
 

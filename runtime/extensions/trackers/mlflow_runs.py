@@ -20,7 +20,7 @@ _REOPEN_S = 30.0  # MLflow itself would retry for minutes
 
 
 def wrap(history: History, module: ModuleType) -> None:
-    """``module`` is ``mlflow.tracking.client``."""
+    """Wrap ``MlflowClient`` in ``module``, which is ``mlflow.tracking.client``."""
     params: dict[str, dict[str, str]] = {}  # of the resumed runs, by id
 
     def can_log(run_id: str, key: str, value: object) -> bool:

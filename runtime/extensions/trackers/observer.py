@@ -11,14 +11,14 @@ from ftrain.runtime.step.observers.views import StepView
 
 
 class TrackerObserver(StepObserver):
-    """Runs under ``ftrain launch`` only."""
+    """Passes the steps on to a :class:`History`, under ``ftrain launch`` only."""
 
     def __init__(self, lifecycle: StepView, history: History) -> None:
         super().__init__(lifecycle)
         self._history = history
 
     def ready(self) -> None:
-        """Values up to here are not repeated."""
+        """Tell the history the restored step, up to which no value is repeated."""
         if (context := self._generation.environment.context) is not None:
             self._history.restored(self._run.step, context.formation.restore)
         if isinstance(owner := self._run.training.owner, Experiment) and owner.is_trainer:

@@ -36,7 +36,7 @@ def wrap_event_files(history: History, module: ModuleType) -> None:
 
 
 def wrap_summary_writer(history: History, module: ModuleType) -> None:
-    """Without ``log_dir``, torch's folder is named after the time and the host."""
+    """Reuse the first attempt's default ``log_dir``, which torch names after the time and host."""
 
     @around(module.SummaryWriter, "__init__")
     def init(original: Any, writer: Any, log_dir: Any = None, *args: Any, **kwargs: Any) -> None:
@@ -49,7 +49,7 @@ def wrap_summary_writer(history: History, module: ModuleType) -> None:
 
 
 def wrap_trainer(history: History, module: ModuleType) -> None:
-    """Trainer's default is named in the same way."""
+    """Reuse the first attempt's default folder, which Trainer names after the time and host."""
 
     @around(module, "default_logdir")
     def default_logdir(original: Any) -> str:
@@ -58,7 +58,7 @@ def wrap_trainer(history: History, module: ModuleType) -> None:
 
 
 def wrap_lightning(history: History, module: ModuleType) -> None:
-    """Without ``version``, Lightning takes the next free ``version_N``."""
+    """Reuse the first attempt's default ``version_N``; Lightning would take the next free one."""
 
     @around(module.TensorBoardLogger, "_get_next_version")
     def next_version(original: Any, logger: Any) -> int:

@@ -76,7 +76,7 @@ def _wrap_swift_folder(history: History, module: ModuleType) -> None:
 
 
 def _wrap_swift_logs(history: History, module: ModuleType) -> None:
-    """For ``logging.jsonl`` and ``completions.jsonl``, after any gathering from other ranks."""
+    """Drop repeated lines of ``logging.jsonl`` and ``completions.jsonl``, after any gathering."""
 
     @around(module.JsonlWriter, "_write_buffer")
     def write(original: Any, writer: Any, text: str) -> None:

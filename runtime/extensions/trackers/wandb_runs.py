@@ -20,7 +20,7 @@ _INIT_TIMEOUT_S = 90.0  # W&B's default
 
 
 def wrap(history: History, wandb: ModuleType) -> None:
-    """``WANDB_RUN_ID`` would not do: every rank and every call would get the same run."""
+    """Wrap ``wandb``.  With ``WANDB_RUN_ID``, every rank and every call would get the same run."""
     forced: set[str] = set()  # the runs that are being resumed without the script's asking
 
     @around(wandb, "init")

@@ -64,17 +64,11 @@ class Statistics:
 
 
 class DurableEngine:
-    """See the module's first lines.  All methods are called by DeepSpeed, from the training thread;
-    :meth:`wait`, :attr:`failures` and :meth:`statistics` are for scripts.
+    """The checkpoint engine, which DeepSpeed calls from the training thread.
 
-    Args:
-        config: DeepSpeed's.
-        own: makes DeepSpeed's own engine, for what is no checkpoint of ours.
-        options: how to save.
-        peers: the ranks that save together; None: those of the default group.
-
-    Raises:
-        UsageError: no process group, or one without a store.
+    Scripts use :meth:`wait`, :attr:`failures` and :meth:`statistics`.  ``config`` is DeepSpeed's,
+    and ``own`` makes its own engine, for files outside ftrain's checkpoints.  ``peers`` defaults to
+    the default process group; raises UsageError if that is missing or has no store.
     """
 
     name = "FtrainCheckpointEngine"
@@ -167,18 +161,18 @@ class DurableEngine:
         return True
 
     def get_commit_info(self) -> Any:
-        """What :meth:`commit` is due for, if anything; ``latest`` is written here, not there."""
+        """The save to commit, if any, without ``save_latest``: ftrain writes ``latest`` itself."""
         self._close()
         self._complain()
         info = self._uncommitted
         return None if info is None else dataclasses.replace(info, save_latest=False)
 
     def set_commit_info(self, info: Any) -> None:
-        """What :meth:`commit` is due for."""
+        """Set the save that awaits :meth:`commit`."""
         self._uncommitted = info
 
     def commit(self, info: Any) -> bool:
-        """Return when the state may change: it was copied.  What is on disk is another matter."""
+        """Wait until the state is copied and may change, but not for the disk."""
         self._close()
         self._await_copies()
         self._uncommitted = None
@@ -210,12 +204,7 @@ class DurableEngine:
     # ---- loading
 
     def load(self, path: str, map_location: Any = None) -> Any:
-        """The state in a file, every byte compared with its digest.
-
-        Raises:
-            CorruptionError: the file is damaged.
-            RestoreError: the checkpoint is not complete.
-        """
+        """Read and verify a file.  CorruptionError: damaged; RestoreError: incomplete tag."""
         self.wait()  # for this very file, perhaps; and the live state is about to change
         self._await_copies()
         file = Path(path).absolute()
@@ -236,12 +225,10 @@ class DurableEngine:
             reader.close()
 
     def choose_tag(self, load_dir: str, tag: str | None) -> str | None:
-        """The tag that all ranks will load: ``tag``; without one, the one that ``latest`` names or,
-        if a rank finds that it can't be loaded, the newest that was written before and can.  Every
-        rank calls this, and reads its part of the files.  None: nothing was saved yet.
+        """Agree on the tag to load: ``tag``, or else the newest loadable one up to ``latest``.
 
-        Raises:
-            CorruptionError, RestoreError: there is none; on every rank.
+        Every rank calls this, and reads its part of the files.  Returns None if nothing was saved.
+        Raises CorruptionError or RestoreError on every rank if none can be loaded.
         """
         self.wait()
         self._await_copies()  # the live state is about to change
@@ -276,7 +263,7 @@ class DurableEngine:
         return self._own
 
     def _close(self) -> None:
-        """No more files come for the save that is open."""
+        """Finish the open save, which gets no more files."""
         save, self._open = self._open, None
         if save is not None:
             self._started().finish(save)
@@ -287,7 +274,7 @@ class DurableEngine:
         self._uncopied.clear()
 
     def _complain(self) -> None:
-        """Say what failed behind the script's back."""
+        """Report the saves that have failed in the background."""
         if self._writer is not None:
             self._say(self._writer.unsaid())
 
@@ -332,8 +319,7 @@ def _problem(folder: Path, tag: str, peers: Peers) -> str:
 
 
 def _steps_only_in_step(config: Any) -> bool:
-    """Whether nothing of the state changes outside ``engine.step``: some of DeepSpeed's offloading
-    updates it while backward runs, or moves it to and from files."""
+    """Whether only ``engine.step`` changes the state; offloading may update or swap it earlier."""
     zero = getattr(config, "zero_config", None)
     offload = getattr(zero, "offload_optimizer", None)
     return (

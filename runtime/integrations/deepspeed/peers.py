@@ -32,12 +32,9 @@ class Report(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Peers:
-    """The ranks that save together.
+    """The ranks that save together, connected by a ``store`` that all of them reach.
 
-    Args:
-        rank, world_size: who this is.
-        name: of this run, the same on all ranks; a store may hold keys of a launch before.
-        store: that all of them reach.
+    ``name`` identifies this run on all ranks, since the store may hold an earlier launch's keys.
     """
 
     def __init__(self, rank: int, world_size: int, name: str, store: Any) -> None:
@@ -72,7 +69,7 @@ class Peers:
         return self._get(f"{save}/problem").decode()
 
     def exchange(self, words: str) -> list[str]:
-        """Every rank's words, on every rank; they all call this.  Raises PeerLostError.
+        """All-gather one string from each rank.  Raises PeerLostError.
 
         Rank 0 collects them under one key, so requests grow linearly with the number of ranks.
         """
@@ -120,11 +117,7 @@ class Peers:
 
 
 def group_peers() -> Peers:
-    """The ranks of the default group, which all make this at the same place.
-
-    Raises:
-        UsageError: there is no group, or none with a store.
-    """
+    """The default process group's ranks; a collective.  UsageError without a group or its store."""
     if not dist.is_initialized():
         raise UsageError("torch.distributed is not initialized: call deepspeed.initialize")
     name = f"{Agreement().share([secrets.randbits(62)])[0]:016x}"

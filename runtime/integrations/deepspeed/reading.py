@@ -1,5 +1,4 @@
-"""State dicts out of files: of ours, every byte compared with its digest; of torch's, no object
-built that is not one of the few that DeepSpeed saves."""
+"""Reads state dicts: ftrain's files are verified, and torch's may hold only known classes."""
 
 from __future__ import annotations
 
@@ -16,14 +15,9 @@ from ftrain.runtime.integrations.deepspeed.tree import known_classes, unfold
 
 
 def read_state(reader: SegmentReader, map_location: Any = None) -> Any:
-    """The state dict in a file; beyond it one chunk is held in memory.
+    """Read a file's state dict, with one chunk of extra memory; CorruptionError if it is damaged.
 
-    Args:
-        reader: of the file.
-        map_location: as ``torch.load`` takes it; a function leaves the tensors on the CPU.
-
-    Raises:
-        CorruptionError: the file is damaged.
+    ``map_location`` is as for ``torch.load``, but a function leaves the tensors on the CPU.
     """
     small = reader.small
     if len({segment.name for segment in reader.segments}) != len(reader.segments):
@@ -64,7 +58,7 @@ def read_torch_file(path: Path, map_location: Any = None) -> Any:
 
 
 def _empty(segment: Segment, where: str) -> torch.Tensor:
-    """Room for a tensor; no more is taken than the file has bytes for."""
+    """Allocate a segment's tensor, never larger than its bytes in the file."""
     dtype = getattr(torch, segment.dtype, None)
     if not isinstance(dtype, torch.dtype):
         raise CorruptionError(f"{where}: this torch has no {segment.dtype}")

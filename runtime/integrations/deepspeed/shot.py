@@ -34,7 +34,7 @@ _SMALL_BYTES_MIN = 64 * 1024
 
 
 class Room:
-    """Memory for one copy, kept from one save to the next; one at a time has it."""
+    """A buffer that is kept from one save to the next, and holds one copy at a time."""
 
     def __init__(self) -> None:
         self._map: mmap.mmap | None = None
@@ -43,7 +43,7 @@ class Room:
         self._free = threading.Semaphore()
 
     def take(self, nbytes: int) -> memoryview:
-        """So many bytes at least, once nobody else has them.  Raises OSError: there are none."""
+        """Wait until the buffer is free, and take at least ``nbytes``; OSError without memory."""
         self._free.acquire()
         try:
             if self._map is None or len(self._map) < nbytes:
@@ -62,7 +62,7 @@ class Room:
             self._lock.pin_all()
 
     def close(self) -> None:
-        """No copy is made any more."""
+        """Close the copier, and free the memory."""
         self.copier.close()
         self._forget()
 
@@ -72,23 +72,16 @@ class Room:
         self._map = self._lock = None
 
     def give_back(self) -> None:
-        """The copy is not needed any more."""
+        """Release the buffer for the next copy."""
         self._free.release()
 
 
 class Shot:
-    """The copy of one file's state.  When this is made, all that may change at once is in it.
+    """The in-memory copy of the state dict ``folded``, for the file ``path``.
 
-    Args:
-        path: the file that it is for.
-        folded: the state dict.
-        identity: whose it is.
-        room: taken here, given back by :meth:`release`.
-        changes: when a tensor changes; what changes inside the step is left to :meth:`complete`.
-
-    Raises:
-        OSError: no memory.
-        StateError: it does not fit a file.
+    The constructor takes ``room`` until :meth:`release`, and copies all but the tensors that by
+    ``changes`` change inside the step, which are left to :meth:`complete`.  Raises OSError without
+    memory, and StateError if the state does not fit a file.
     """
 
     def __init__(
@@ -146,7 +139,7 @@ class Shot:
         self._copied.wait()
 
     def image(self) -> ImageReader:
-        """What was copied, once it is; raises what went wrong."""
+        """Wait for the copy and return it, or raise its error."""
         self._ended.wait()
         if self.problem is not None:
             raise self.problem

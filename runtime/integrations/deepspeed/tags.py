@@ -61,8 +61,10 @@ def new_path(path: Path, save: str) -> Path:
 
 
 def clear(path: Path, run: str) -> None:
-    """Settle what runs before ``run`` left of ``path``: what a manifest names takes its place, the
-    rest goes.  What this run itself wrote may be about to be published.  Raises OSError."""
+    """Rename the temporary file for ``path`` that the manifest names, and delete the others.
+
+    The files of this ``run`` stay, since they may yet be published.  Raises OSError.
+    """
     own = f"{path.name}.{run}-"
     found = path.parent.glob(f"{path.name}.*.new")
     leftovers = [leftover for leftover in found if not leftover.name.startswith(own)]
@@ -103,8 +105,7 @@ def name_latest(save_dir: Path, tag: str) -> None:
 
 
 def discard(folder: Path, save: str, files: dict[str, TagFile]) -> None:
-    """Remove what a save that failed has written, and nothing else: not what a manifest names, be
-    it that only its folder could not be synced any more."""
+    """Remove a failed save's files, unless its manifest exists, even in an unsynced folder."""
     with suppress(FtrainError):
         manifest = read_manifest(folder)
         if manifest is not None and manifest.save == save:
@@ -121,11 +122,7 @@ def discard(folder: Path, save: str, files: dict[str, TagFile]) -> None:
 
 
 def read_manifest(folder: Path) -> TagManifest | None:
-    """The manifest of a tag; None: there is none.
-
-    Raises:
-        CorruptionError, StateError, RunDirectoryError: from reading the manifest.
-    """
+    """A tag's manifest, or None.  Raises CorruptionError, StateError or RunDirectoryError."""
     try:
         return decode_record(folder / MANIFEST, TagManifest)
     except FileNotFoundError:
@@ -141,11 +138,9 @@ def is_published(folder: Path, save: str) -> bool:
 
 
 def check(save_dir: Path, tag: str, part: int, parts: int) -> None:
-    """Compare one of ``parts`` parts of a tag's files with their digests, byte by byte.  Nothing
-    is known of the files of DeepSpeed's own engine.
+    """Verify one of ``parts`` parts of a tag's files, unless DeepSpeed's own engine wrote them.
 
-    Raises:
-        CorruptionError, RestoreError, StateError: it can't be loaded.
+    Raises CorruptionError, RestoreError or StateError if the tag can't be loaded.
     """
     folder = save_dir / tag
     if not tag or not folder.is_dir():
@@ -164,11 +159,9 @@ def check(save_dir: Path, tag: str, part: int, parts: int) -> None:
 
 
 def complete_tags(save_dir: Path, before: str = "") -> list[str]:
-    """Tags whose manifest and files are there, newest first; what is in the files is not read.
+    """The tags whose manifest and files exist, newest first; the files are not verified.
 
-    Args:
-        save_dir: where they are.
-        before: a tag; those that were written after it are left out.
+    Tags that were written after the tag ``before`` are left out.
     """
     found: list[tuple[float, str]] = []
     written_s = float("inf")
@@ -184,11 +177,9 @@ def complete_tags(save_dir: Path, before: str = "") -> list[str]:
 
 
 def open_file(path: Path) -> SegmentReader | None:
-    """The file that ``path`` stands for; None: DeepSpeed's own engine wrote it.
+    """Open the file that ``path`` stands for; None if DeepSpeed's own engine wrote it.
 
-    Raises:
-        CorruptionError: it is damaged, or not the one that the manifest names.
-        RestoreError: its tag is not complete.
+    Raises CorruptionError for damage or a wrong digest, RestoreError if no manifest lists it.
     """
     manifest = read_manifest(path.parent)
     if manifest is None:
@@ -251,7 +242,7 @@ def _is_there(folder: Path, manifest: TagManifest) -> list[bool]:
 
 
 def _is(path: Path, file: TagFile) -> bool:
-    """Whether this very file is there."""
+    """Whether the file at ``path`` has the digest of ``file``."""
     local = LocalFile(path)
     try:
         return SegmentReader(local).digest == file.digest

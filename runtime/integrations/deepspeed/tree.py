@@ -51,11 +51,9 @@ class Leaf:
 
 
 class Folder:
-    """Takes a state dict apart: its tensors as :attr:`leaves`, and the rest as :attr:`small`, in
-    which their names stand for them.
+    """Splits a state dict into tensors (:attr:`leaves`) and a rest that names them (:attr:`small`).
 
-    Raises:
-        StateError: something in it can't be saved; its path is named.
+    Raises StateError with the path of a value that can't be saved.
     """
 
     def __init__(self, state: object, name: str) -> None:
@@ -120,8 +118,7 @@ _Tensors = Mapping[str, torch.Tensor]
 
 
 def unfold(small: bytes, tensors: _Tensors, where: str) -> Any:
-    """The state dict that a :class:`Folder` took apart; ``CorruptionError``: these are no such
-    bytes, or other tensors."""
+    """Rebuild the state dict that a :class:`Folder` split; CorruptionError for invalid parts."""
     try:
         return _unfold(decode_tree(small), tensors)
     except (AttributeError, ImportError, LookupError, TypeError, ValueError) as error:

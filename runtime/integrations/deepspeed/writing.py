@@ -48,7 +48,6 @@ class _InTurn(Executor):
     last checkpoint is still being written."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Done when this returns; raises what ``fn`` raises."""
         done: Future[Any] = Future()
         done.set_result(fn(*args, **kwargs))
         return done
@@ -84,22 +83,22 @@ class Writer:
         atexit.register(self.close)
 
     def add(self, save: Save, shot: Shot) -> None:
-        """A file of the save; returns at once."""
+        """Queue one file of ``save`` for copying and writing."""
         self._copying.put(shot.complete)
         self._writing.put(lambda: self._write(save, shot))
 
     def finish(self, save: Save) -> None:
-        """It has no more files; returns at once."""
+        """Queue the completion of ``save``, which has no more files."""
         self._writing.put(lambda: self._finish(save))
 
     def drain(self) -> None:
-        """Return when all that was handed over until now is dealt with."""
+        """Wait for the work that was queued so far."""
         done = threading.Event()
         self._writing.put(done.set)
         done.wait()
 
     def close(self) -> None:
-        """The same, and the threads end."""
+        """Finish the queued work, and end the threads."""
         atexit.unregister(self.close)
         for tasks in (self._copying, self._writing):
             tasks.put(None)
@@ -107,7 +106,7 @@ class Writer:
             thread.join()
 
     def unsaid(self) -> list[str]:
-        """What failed since this was asked last."""
+        """The failures since the previous call."""
         with self._lock:
             unsaid, self._unsaid = self._unsaid, []
         return unsaid
@@ -115,7 +114,7 @@ class Writer:
     # ---- in the writing thread
 
     def _write(self, save: Save, shot: Shot) -> None:
-        """One file, synced and in its place."""
+        """Write one file, sync it, and move it into place."""
         path = shot.path
         new = tags.new_path(path, save.name)
         nbytes = 0

@@ -42,11 +42,9 @@ _DATA = "__0_0.distcp"  # as torch calls the first file of rank 0
 
 
 def write_dcp(version: WholeVersion, items: Sequence[Item], out: Path, progress: Progress) -> None:
-    """Make the directory ``out``, which ``torch.distributed.checkpoint.load`` reads.
+    """Write the directory ``out``, which ``torch.distributed.checkpoint.load`` reads.
 
-    Raises:
-        RunDirectoryError: ``out`` is there already, or can't be written.
-        CorruptionError: as :meth:`WholeVersion.read`.
+    Raises RunDirectoryError if ``out`` exists or is unwritable, CorruptionError for damaged data.
     """
     check([DCP_FILES])
     tensors = [item for item in items if item.is_tensor]
@@ -70,11 +68,10 @@ def write_dcp(version: WholeVersion, items: Sequence[Item], out: Path, progress:
 
 
 def read_dcp(path: Path) -> Origin:
-    """The tensors under "model" in such a directory, or all if there is nothing of that name.
+    """The tensors under "model" in a DCP directory, or all if there is nothing of that name.
 
-    Raises:
-        UsageError: there is no such directory.
-        CorruptionError: it is damaged, incomplete, or asks for other classes than DCP's own.
+    Raises UsageError if it is missing, and CorruptionError if it is damaged, incomplete, or asks
+    for classes other than DCP's.
     """
     check([DCP_FILES])
     if not (path / ".metadata").is_file():

@@ -48,21 +48,17 @@ def import_model(
     dtype: str = "",
     progress: Progress = lambda nbytes: None,
 ) -> DurableVersion:
-    """Make the version of step 0, and its directory, from the tensors at ``path``.
+    """Write the tensors of ``origin`` as the checkpoint of step 0.
 
     Args:
-        kind: what ``path`` is, for people.
-        path: where the tensors are, for people.
-        store: has to be empty, so that nothing is hidden by what is imported.
-        origin: the tensors.
-        model: what the Session calls the model.
-        dtype: of the floating-point tensors in the version; "": as they are.
-        progress: told of the bytes written.
+        kind, path: the source's format and location, for messages.
+        store: has to be empty, so that the import hides nothing.
+        model: the model's name in the Session.
+        dtype: converts the floating-point tensors, unless it is "".
+        progress: gets the bytes written.
 
-    Raises:
-        RunDirectoryError: there are versions already, or the directory can't be written.
-        StateError: a tensor can't be part of a version.
-        CorruptionError: one can't be read.
+    Raises RunDirectoryError if the store is not empty or not writable, StateError for an
+    unsupported tensor, and CorruptionError for an unreadable one.
     """
     survey = store.survey()
     if survey.versions or survey.hidden or survey.marked or survey.problems:

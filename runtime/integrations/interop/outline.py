@@ -57,34 +57,29 @@ class Item:
 
     @property
     def dtype(self) -> str:
-        """Of a tensor: the type of its elements, without torch's prefix."""
+        """The tensor's element type, without the prefix ``torch.``."""
         source = self.parts[0].source if self.parts else self.tensor or self.value
         return str(source.dtype).removeprefix("torch.")
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of a tensor."""
+        """The tensor's shape."""
         if self.unflattened is not None:
             return self.unflattened
         return self.tensor.shape if self.tensor else tuple(self.value.shape)
 
     @property
     def nbytes(self) -> int:
-        """Of a tensor: size of its elements."""
+        """The tensor's size in bytes."""
         size: int = getattr(torch, self.dtype).itemsize
         return prod(self.shape) * size
 
 
 def model_items(version: WholeVersion, model: str = "") -> list[Item]:
-    """Parameters and buffers of one model, by their names in its ``state_dict``.  Further names of
-    tied tensors come last.
+    """A model's parameters and buffers by ``state_dict`` name; aliases of tied tensors come last.
 
-    Args:
-        version: where they are.
-        model: as the Session calls it; "": the one called "model", or the only one.
-
-    Raises:
-        UsageError: there is no such model, or it can't be exported.
+    ``model`` is its name in the Session; by default "model", or the only one.  Raises UsageError if
+    it is missing or can't be exported.
     """
     small = version.small(0)
     if DCP in small:
@@ -169,7 +164,7 @@ class _Names:
         }
 
     def whole(self, *saved: str) -> list[str]:
-        """A part has the name of its whole tensor."""
+        """The names of the whole tensors that the ``saved`` parameters are parts of."""
         found = (
             [one[0] for one in self.places.get(name, ())] or [self.own(name)] for name in saved
         )
@@ -182,7 +177,7 @@ def _tensors_of(
     names: _Names,
     shapes: Mapping[str, tuple[int, ...]] | None,
 ) -> Iterator[Item]:
-    """An optimizer's.  ``shapes``: of the parameters, if its state was saved flat."""
+    """An optimizer's tensors.  ``shapes``: the parameters' shapes, if its state was saved flat."""
     in_parts: dict[str, list[tuple[SavedTensor, list[PartPlace]]]] = {}
     found: dict[Path, Item] = {}
     for tensor in tensors:
@@ -271,11 +266,7 @@ def _lengthen(place: list[Any], to: int) -> None:
 
 
 def each(version: WholeVersion, items: Sequence[Item]) -> Iterator[tuple[Item, torch.Tensor]]:
-    """The tensors of these items, one after the other, in their order.
-
-    Each has a storage of its own, of just its elements; what it holds is gone when the next one is
-    asked for.
-    """
+    """Yield each item's tensor in order, in an exact-size storage that is valid until the next."""
     sources = (one for item in items for one in (item.tensor, *(p.source for p in item.parts)))
     stored = version.read(one for one in sources if isinstance(one, SavedTensor))
     for item in items:
@@ -288,7 +279,7 @@ def each(version: WholeVersion, items: Sequence[Item]) -> Iterator[tuple[Item, t
 
 
 def _saved_by_dcp(version: WholeVersion, *, tensors_only: bool = False) -> list[Item]:
-    """As it was given to ``torch.distributed.checkpoint.save``."""
+    """The items as they were given to ``torch.distributed.checkpoint.save``."""
     paths: dict[str, Path] = {}
     values: dict[str, Any] = {}
     for rank in range(len(version.files)):

@@ -28,11 +28,7 @@ class Part:
 def whole_tensors(
     saved: Iterable[tuple[Source, Sequence[PartPlace]]],
 ) -> Iterator[tuple[str, tuple[int, ...], tuple[Part, ...]]]:
-    """The name, shape and parts of each.  Of several copies of a part, the first counts.
-
-    Raises:
-        UsageError: the parts don't make up a whole tensor.
-    """
+    """Each whole tensor's name, shape and parts (first copies); UsageError if they don't add up."""
     found: dict[tuple[str, tuple[int, ...]], dict[Box, Part]] = {}
     for source, places in saved:
         for name, whole, origin, start, shape in places:

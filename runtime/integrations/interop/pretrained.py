@@ -32,16 +32,14 @@ class Folder:
 
     @property
     def items(self) -> list[Item]:
-        """Of all files."""
+        """The tensors of all files."""
         return [*self.weights, *(item for items in self.adapters.values() for item in items)]
 
 
 def pretrained_folder(version: WholeVersion, model: str = "") -> Folder:
     """What ``save_pretrained`` writes for the Transformers or PEFT model in a registered model.
 
-    Raises:
-        UsageError: there is no such registered model.
-        StateError: it does not hold exactly one that can be exported.
+    Raises UsageError for an unknown model, StateError unless it holds exactly one to export.
     """
     items, found = model_items(version, model), description_of(version, model)["pretrained"]
     if not found:

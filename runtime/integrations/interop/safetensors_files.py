@@ -48,15 +48,10 @@ _INDEX = "model.safetensors.index.json"
 def write_safetensors(
     version: WholeVersion, items: Sequence[Item], out: Path, shard_bytes: int, progress: Progress
 ) -> None:
-    """Make the folder ``out`` of shards of at most ``shard_bytes``, or of one tensor.
+    """Write the folder ``out``, in shards of at most ``shard_bytes`` or of one tensor.
 
-    Values that are no tensors have no place in it and are left out, as are the further names of
-    tied tensors.
-
-    Raises:
-        StateError: a tensor has a type that safetensors does not have.
-        RunDirectoryError: ``out`` is there already, or can't be written.
-        CorruptionError: as :meth:`WholeVersion.read`.
+    Non-tensors and aliases of tied tensors are left out.  Raises StateError for an unsupported
+    dtype, RunDirectoryError if ``out`` exists or is unwritable, CorruptionError for damaged data.
     """
     tensors = [item for item in items if item.is_tensor and not item.tied_to]
     write_folder(version, Folder(tensors), out, shard_bytes, progress)
@@ -65,7 +60,7 @@ def write_safetensors(
 def write_folder(
     version: WholeVersion, contents: Folder, out: Path, shard_bytes: int, progress: Progress
 ) -> None:
-    """As :func:`write_safetensors`, with adapters and configuration files."""
+    """Write what :func:`write_safetensors` does, plus adapters and configuration files."""
     for item in contents.items:
         if item.dtype not in _NAMES:
             raise StateError(
@@ -101,9 +96,7 @@ def write_folder(
 def read_safetensors(path: Path) -> Origin:
     """The tensors of a file, or of a folder with or without index.
 
-    Raises:
-        UsageError: there is none, or the package is not installed.
-        CorruptionError: it is none, or the index names what is not there.
+    Raises UsageError without the files or the package, CorruptionError for a bad file or index.
     """
     try:
         from safetensors import SafetensorError, safe_open
@@ -186,7 +179,6 @@ def _width(item: Item) -> int:
 
 
 def _files(path: Path) -> list[Path]:
-    """The files that belong together at ``path``."""
     if path.is_file():
         return [path]
     if not path.is_dir():

@@ -1,4 +1,4 @@
-"""Tensors of somewhere else, on their way into a version."""
+"""Tensors in another format that are being imported into a checkpoint."""
 
 from __future__ import annotations
 
@@ -15,27 +15,26 @@ from ftrain.checkpoint.tensors import tensor_in
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """What there is, type and shape by name, and how to get one of them: what it holds may be gone
-    when the next one is asked for."""
+    """Each source tensor's dtype and shape by name.  ``read`` may overwrite its previous result."""
 
     tensors: Mapping[str, tuple[str, tuple[int, ...]]]
     read: Callable[[str], torch.Tensor]
 
     @property
     def nbytes(self) -> int:
-        """Size of all of them."""
+        """The total size of the tensors."""
         return sum(map(_nbytes, self.tensors.values()))
 
 
 class Reused:
-    """Memory for one of these tensors, type and shape of each, used again for the next."""
+    """One buffer that holds each of ``tensors``, given as dtype and shape, in turn."""
 
     def __init__(self, tensors: Iterable[tuple[str, tuple[int, ...]]]) -> None:
         self._nbytes = max(map(_nbytes, tensors), default=0)
         self._memory: memoryview | None = None  # until the first is wanted
 
     def tensor(self, dtype: str, shape: tuple[int, ...]) -> torch.Tensor:
-        """A tensor that may hold anything; what the one before holds is lost."""
+        """An uninitialized tensor, which reuses the previous one's memory."""
         if self._memory is None:
             self._memory = page_buffer(self._nbytes)
         return tensor_in(self._memory, dtype, shape)

@@ -17,12 +17,9 @@ Progress = Callable[[int], None]  # told how many bytes more are done
 
 @contextmanager
 def appearing(out: Path, nbytes: int) -> Iterator[Path]:
-    """A name to write to, a file or a folder, that becomes ``out`` when all went well.
+    """Yield a temporary path for a file or folder, which becomes ``out`` on success.
 
-    ``nbytes``: about how much it will take, for the error that says there is no room.
-
-    Raises:
-        RunDirectoryError: there is something at ``out``, or it can't be written.
+    Raises RunDirectoryError if ``out`` exists, is unwritable, or lacks room for about ``nbytes``.
     """
     if os.path.lexists(out):
         raise RunDirectoryError(f"{out} exists already: choose a new name, nothing is overwritten")
@@ -63,7 +60,7 @@ def discard(out: Path) -> None:
 
 
 def failed_in_torch(error: BaseException) -> OSError:
-    """What torch's writer, which says no more than that something failed, says of a full disk."""
+    """An OSError for a failure of torch's writer, which names no cause, not even a full disk."""
     first = (str(error).strip().splitlines() or [type(error).__name__])[0]
     return OSError(errno.EIO, f"torch's writer failed: {first}")
 

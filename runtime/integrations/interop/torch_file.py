@@ -28,14 +28,11 @@ _MODEL_KEYS = ("model", "state_dict", "model_state_dict", "module")
 def write_torch(
     version: WholeVersion, items: Sequence[Item], out: Path, progress: Progress
 ) -> None:
-    """Make the file ``out``, one tensor after the other.
+    """Write the file ``out``, one tensor at a time.
 
-    ``torch.save`` itself wants the whole state in memory.  So it is asked to save tensors without
-    memory, which gives the list of contents; the contents follow, by the writer that it uses.
-
-    Raises:
-        RunDirectoryError: ``out`` is there already, or can't be written.
-        CorruptionError: as :meth:`WholeVersion.read`.
+    ``torch.save`` needs the whole state in memory.  So it saves only the table of contents, from
+    tensors without memory, and its writer then adds the data.
+    Raises RunDirectoryError if ``out`` exists or is unwritable, CorruptionError for damaged data.
     """
     check([TORCH_FILE])
     tensors = [item for item in items if item.is_tensor and not item.tied_to]
@@ -68,10 +65,8 @@ def write_torch(
 def read_torch(path: Path) -> Origin:
     """The tensors of a model's ``state_dict``, or of one under "model" or "state_dict" in the file.
 
-    Raises:
-        UsageError: there is no such file, or no such thing in it.
-        StateError: a tensor is not just numbers in memory.
-        CorruptionError: it can't be read without running what is in it, or at all.
+    Raises UsageError if there is none, StateError for a tensor that is not plain data, and
+    CorruptionError if the file is unreadable or would run code.
     """
     if path.is_dir():
         raise UsageError(f"{path} is a directory: name a file of torch.save, or say --from dcp")
@@ -130,7 +125,7 @@ def _contents(
 
 
 def _tensors(tree: Any) -> Iterator[torch.Tensor]:
-    """In the order in which they are saved."""
+    """The tensors in ``tree``, in the order in which they are saved."""
     if isinstance(tree, torch.Tensor):
         yield tree
     elif isinstance(tree, dict | list | tuple):

@@ -34,11 +34,11 @@ class WholeVersion:
     repaired: list[str] = field(default_factory=list)  # what was damaged, in words
 
     def __post_init__(self) -> None:
-        """Look into the footers; ``CorruptionError`` if they contradict each other."""
+        """Read the footers; raises CorruptionError if they contradict each other."""
         self.tensors = catalogue(self.files)
 
     def small(self, rank: int) -> dict[str, Any]:
-        """A rank's small state, verified; ``CorruptionError``."""
+        """A rank's non-sharded state, verified; raises CorruptionError."""
         reader = self.files[rank]
         tree = decode_tree(reader.small, plain=True)
         if not isinstance(tree, dict):
@@ -46,13 +46,10 @@ class WholeVersion:
         return tree
 
     def read(self, wanted: Iterable[SavedTensor]) -> Iterator[torch.Tensor]:
-        """Each of these tensors, verified; best in the order of :attr:`tensors`.
+        """Yield these tensors, verified; fastest in the order of :attr:`tensors`.
 
-        Some are read ahead, into memory of 64 MiB, or of the largest tensor, that is used again and
-        again: what a tensor holds is gone when the next one is asked for.
-
-        Raises:
-            CorruptionError: some bytes are damaged, and there is no other copy of them.
+        Each is valid only until the next: they are read ahead into one buffer of 64 MiB, or of the
+        largest tensor.  Raises CorruptionError for damaged bytes that have no other copy.
         """
         tensors = list(wanted)
         rooms = [_aligned(tensor.nbytes) for tensor in tensors]
@@ -92,11 +89,7 @@ def fill_tied(restoration: Restoration, targets: Sequence[StateTensor]) -> None:
 
 @contextmanager
 def whole_version(opened: AbstractContextManager[Files]) -> Iterator[WholeVersion]:
-    """A version as whole tensors, while its files are open.
-
-    Raises:
-        CorruptionError: a file can't be read: what it held is not known.
-    """
+    """Open a checkpoint as whole tensors; raises CorruptionError if any file is unreadable."""
     with opened as files:
         yield WholeVersion(all_readable(files))
 

@@ -165,7 +165,7 @@ class ModelChunks(ModelPart):
     def _parts_of(
         self, name: str, tensor: torch.Tensor, entries: dict[int, Any]
     ) -> list[PartPlace]:
-        """A gated layer's weight has two, which lie apart in the whole tensor."""
+        """Where the tensor's parts lie in the whole one.  A gated layer's weight has two, apart."""
         entry, parts = entries.get(tensor.data_ptr()), []
         for one in _leaves(entry.build() if is_a(entry, "ShardedTensorFactory") else entry):  # type: ignore[union-attr]
             if is_a(one, "ShardedTensor") and one.data.is_contiguous():
@@ -201,7 +201,7 @@ def _leaves(tree: Any) -> Iterator[Any]:
 
 
 def _groups_of(module: Any) -> Any:
-    """A module may have been given only the process groups that it uses."""
+    """The module's process groups, or the global ones if it was given only those that it uses."""
     own = getattr(module, "pg_collection", None)
     if all(getattr(own, key, None) is not None for key in (*_DIMENSIONS, "dp", "dp_cp", "expt_dp")):
         return own

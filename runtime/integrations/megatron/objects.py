@@ -24,7 +24,7 @@ class TrackerState:
         self.wrapped = tracker
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """With CUDA graphs the tracker holds generators, and otherwise their states."""
+        """Each generator's state.  With CUDA graphs the tracker holds generators, not states."""
         return {
             name: state.get_state() if isinstance(state, torch.Generator) else state
             for name, state in self.wrapped.get_states().items()
@@ -54,7 +54,7 @@ class SchedulerState:
         self._changes: list[str] = []
 
     def state_dict(self) -> dict[str, Any]:
-        """The scheduler's."""
+        """The wrapped scheduler's state."""
         return dict(self.wrapped.state_dict())
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:

@@ -47,7 +47,7 @@ class Slice:
     whole: Sequence[int]
 
     def holding(self, *, differs: bool) -> Holding:
-        """``differs``: the holders' values are not the same."""
+        """The slice's holders and placement; ``differs``: the holders' values are not the same."""
         shape = (self.parameter.numel(),)
         if differs and len(self.holders) > 1:
             place = Placement(shape, (self.start,), key_of(self.whole))
@@ -106,7 +106,7 @@ class WrappedOptimizer:
         ]
 
     def hooks(self) -> StepHooks:
-        """Around the whole update, which after an overflow steps no inner optimizer."""
+        """Step hooks around the whole update, which after an overflow steps no inner optimizer."""
         hooks = _ScaledStepHooks(self._scalers())
         for one, _ in _chained(self.optimizer):
             hooks.around(one, "step", cancelled=(False, None, None))
@@ -248,7 +248,7 @@ def _is_shaped(value: Any) -> bool:
 
 
 def _chained(optimizer: Any, *, layer_wise: bool = False) -> Iterator[tuple[Any, bool]]:
-    """It and all inside it, each with whether data-parallel ranks have different parameters."""
+    """The optimizer and its inner ones, each with whether replicas have different parameters."""
     layer_wise = layer_wise or is_a(optimizer, "LayerWiseDistributedOptimizer")
     yield optimizer, layer_wise
     for one in optimizer.chained_optimizers if is_a(optimizer, "ChainedOptimizer") else ():

@@ -143,7 +143,7 @@ class PretrainAdapter:
         return built
 
     def _warn_of_later_checkpoint(self, step: int) -> None:
-        """A restart often finds one. A new launch may follow training without ftrain."""
+        """Warn in a new launch, which may follow training without ftrain; not in a restart."""
         folder, saved = self._config.checkpoint.save, 0
         if folder and not self._attachment.driver.environment.restart_count:
             newest = Path(self._checkpoints.get_checkpoint_tracker_filename(folder))
@@ -282,7 +282,7 @@ class _LoopState:
         self._saved = saved["user_state"]
 
     def loop_started(self, device: torch.device) -> None:
-        """After the callbacks for the start of training, which set their entries anew."""
+        """Restore ``user_state``, after the start-of-training callbacks have reset it."""
         for key, encoded in self._saved.items():
             self._callbacks.user_state[key] = decode_tree(encoded, device)
 

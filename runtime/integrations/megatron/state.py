@@ -106,7 +106,7 @@ class MegatronState(TrainingState):
         return [*self._given, *leaves, *inner, *(one.wrapped for one in held)]
 
     def topology(self, saved_names: Mapping[str, str] | None = None) -> str:
-        """The same on all ranks, whose parameters :meth:`load_small` compares one by one."""
+        """A digest that is equal on all ranks; :meth:`load_small` compares their parameters."""
         return hashlib.blake2b(encode_tree(self._first.sizes), digest_size=16).hexdigest()
 
     def import_obstacle(self, model: str) -> str:
@@ -130,7 +130,7 @@ class MegatronState(TrainingState):
         return sorted(share for share in shares if len(ranks_of(share)) > 1)
 
     def shared_with(self, ranks: str) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """With the frozen parameters, which Megatron's DDP does not broadcast."""
+        """What ``ranks`` share: parameters (frozen too, which DDP leaves out), other tensors."""
         parameters = self.named_parameters()
         shared = [one for one in self.layout().tensors if one.share == ranks]
         return (
@@ -211,7 +211,7 @@ class MegatronState(TrainingState):
     def counterpart(
         self, small: dict[str, Any], read: Callable[[int], dict[str, Any]], ranks: int
     ) -> dict[str, Any]:
-        """That of a saved rank with the same part of the model."""
+        """The non-sharded state of a saved rank with the same part of the model."""
         name, model = next(iter(self._chunks.items()))
         model.require_sizes(self._saved_records(small["state"])[name])
         stage_ranks = self.world_size // model.stages  # by default, a stage's ranks are consecutive
@@ -249,7 +249,7 @@ class MegatronState(TrainingState):
         self._load_settings(small)
 
     def all_ranks_loaded(self) -> None:
-        """Each rank has restored its own slice of the parameters that are gathered late."""
+        """Gather the parameters that are gathered late: each rank has restored only its slice."""
         with torch.no_grad():
             for wrapper in (one for model in self._chunks.values() for one in model.overlapped):
                 wrapper.start_param_sync(force_sync=True)

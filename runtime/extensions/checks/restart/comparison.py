@@ -162,7 +162,7 @@ class Comparison:
         return self._unchecked(f"the state after step {step} {how}, and {why}", of_state=True)
 
     def _unchecked(self, why: str, *, of_state: bool = False) -> RestartCheck:
-        """After a difference that may or may not matter."""
+        """The "unchecked" result for a difference that may or may not matter."""
         self.suspicious = True
         return RestartCheck(
             self._epoch, CheckOutcome.UNCHECKED, why, "", self._same_data, of_state, of_state
@@ -226,7 +226,7 @@ class Comparison:
 
 
 def _shows_update(sampler: SnapshotSampler, before: StateSample | None, after: StateSample) -> bool:
-    """A sparse or skipped update may change no sampled element but the step counters."""
+    """Whether the samples show an update.  A sparse or skipped one may change only counters."""
     if before is None or before.layout != after.layout:
         return True
     return any(segment.nbytes > WORD_BYTES for segment in sampler.changed(before, after))

@@ -102,7 +102,7 @@ def tensor_difference(
 
 @dataclass(frozen=True, slots=True)
 class Errors:
-    """Of a step's second run, beyond the rounding of each tensor's own type."""
+    """The errors of a step's second run, beyond the rounding of each tensor's own type."""
 
     size: float  # the median relative to the update, of the kind of changed tensor with the largest
     biased: bool  # one kind's errors have the same direction too often for chance
@@ -111,7 +111,7 @@ class Errors:
 def measure_errors(
     sampler: SnapshotSampler, before: StateSample | None, first: StateSample, second: StateSample
 ) -> Errors:
-    """The arguments are those of :func:`tensor_difference`."""
+    """Compare a step's ``second`` run with its ``first``; ``before``: the restored snapshot."""
     starts = _start_values(sampler, before, first)
     ratios: dict[tuple[str, ...], list[torch.Tensor]] = defaultdict(list)
     for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
@@ -162,7 +162,7 @@ def _error_and_change(
 
 
 def _ratios(error: torch.Tensor, change: torch.Tensor) -> torch.Tensor:
-    """Of the elements that the first run changed."""
+    """``error / change`` for the elements that the first run changed."""
     return (error / change)[change > 0]
 
 
@@ -203,7 +203,7 @@ def small_differences(
 
 
 def _generator_differences(*states: Mapping[str, Any]) -> Iterator[Difference]:
-    """Libraries' threads draw from Python's generator at any time."""
+    """The RNG states that differ.  Python's is uncertain: libraries' threads use it at any time."""
     for name in ("torch", "cuda", "numpy", "python"):
         start, old, new = (dict(_leaves(state.get(name), "")) for state in states)
         if _any_differs(start, old) and _any_differs(old, new):

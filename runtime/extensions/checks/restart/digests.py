@@ -64,7 +64,7 @@ class SnapshotSampler:
         )
 
     def sample(self, step: int, writer: ImageWriter) -> StateSample:
-        """Of a complete snapshot."""
+        """Sample a complete snapshot."""
         data = np.frombuffer(writer.data, np.uint64)
         words = data[self._indices[: self._indices.searchsorted(len(data))]].tobytes()
         small = bytes(writer.small) if len(writer.small) <= SAMPLE_SMALL_BYTES_MAX else b""
@@ -91,10 +91,10 @@ class SnapshotSampler:
 
 
 def sample_digest(sample: StateSample) -> int:
-    """Of the sampled elements."""
+    """A nonzero digest of the sampled elements."""
     return xxhash.xxh3_64_intdigest(sample.words) or 1
 
 
 def tensors_digest(writer: ImageWriter) -> int:
-    """Of every byte of a complete snapshot's tensors, from the digests of its chunks."""
+    """A digest of every byte of a complete snapshot's tensors, made from its chunks' digests."""
     return xxhash.xxh3_64_intdigest(writer.digests) or 1

@@ -51,7 +51,7 @@ class _Kind(Enum):
 def find_generators(
     roots: Iterable[tuple[str, Any]], skipped: Iterable[int]
 ) -> dict[int, tuple[str, Any]]:
-    """By id, each with the name of the root or the global that leads to it.
+    """The generators by id, each with the name of the root or the global that leads to it.
 
     The default generators are left out, since every snapshot holds them.
     """
@@ -74,7 +74,7 @@ class _Search:
         self._ignored = {id(FunctionType)}  # the types of globals that are not followed
 
     def library_globals(self) -> Iterator[tuple[str, Any]]:
-        """Those still to follow.  Frameworks have over 50,000, and most are left out by type."""
+        """The globals still to follow.  Frameworks have over 50,000; most are left out by type."""
         ignored, seen = self._ignored, self.seen
         for name in list(sys.modules):
             if name.partition(".")[0] in _NOT_SEARCHED:

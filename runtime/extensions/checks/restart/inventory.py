@@ -56,7 +56,7 @@ _ABSENT = 0
 
 
 class Role(Enum):
-    """What an entry is of."""
+    """The kind of value that an entry describes."""
 
     VALUE = auto()  # a variable or an attribute
     DATA = auto()  # one that belongs to the loader, which may run ahead
@@ -100,17 +100,17 @@ class Taken:
 
 
 def label_digest(label: str) -> int:
-    """Under which an entry is stored."""
+    """The key under which the entry with this label is stored."""
     return xxhash.xxh3_64_intdigest(label.encode("utf-8", "surrogatepass"))
 
 
 def short_digest(reading: Reading) -> int:
-    """Too short to confirm a guess of a secret with certainty.  It may wait for a GPU."""
+    """A 32-bit digest, too short to confirm a guessed secret for certain.  May wait for a GPU."""
     return reading.digest & 0xFFFFFFFF or 1
 
 
 def digest_of(value: Any) -> int:
-    """As an entry would have it."""
+    """The digest that an inventory entry for ``value`` would have."""
     return short_digest(Walker((), _BUDGET).of(value))
 
 
@@ -137,24 +137,24 @@ class Pending:
 
     @property
     def nbytes(self) -> int:
-        """Of :meth:`entries`."""
+        """The size of :meth:`entries`."""
         return sum(len(row) if isinstance(row, bytes) else _ENTRY.size for row in self.rows)
 
     @property
     def gpus(self) -> set[torch.device]:
-        """Those that :meth:`entries` waits for."""
+        """The GPUs that :meth:`entries` waits for."""
         pairs = (row[1:] for row in self.rows if not isinstance(row, bytes))
         samples = {one.sample for pair in pairs for one in pair if one is not None}
         return {gpu for sample in samples if sample is not None for gpu in sample.gpus}
 
     def entries(self) -> bytes:
-        """For a snapshot."""
+        """The entries, packed for a snapshot."""
         return b"".join(row if isinstance(row, bytes) else _packed(row) for row in self.rows)
 
 
 @dataclass(frozen=True, slots=True)
 class _Digests:
-    """Of some consecutive values."""
+    """The cached digests of some consecutive values."""
 
     homes: set[Any]  # of their keys
     context: list[object]
@@ -235,7 +235,7 @@ class _Entries:
 
 
 class Inventory:
-    """Of one process, from the beginning of its first step."""
+    """Takes the inventories of one process, from the beginning of its first step."""
 
     def __init__(self) -> None:
         self._variables: set[Key] | None = None
@@ -262,7 +262,7 @@ class Inventory:
         return self._take(run, anew=False)[1]
 
     def _take(self, run: RunState, *, anew: bool) -> tuple[Taken, Pending]:
-        """The first lacks the entries that were not read again."""
+        """Take an inventory.  The :class:`Taken` lacks the entries that were not read again."""
         with torch._C.DisableTorchFunction():
             look = look_at(run, self._variables, INSTANCES_MAX)
             first, on_stack = self._variables is None, {k for k in look.values if type(k[0]) is str}
@@ -296,7 +296,7 @@ class Inventory:
         return Taken(look, reach.modules, entries, readings, complete), Pending(rows, complete)
 
     def _forget_if_outdated(self, look: Look) -> None:
-        """Any result may depend on what is kept, and on which modules are the script's."""
+        """Drop the cached results if the kept names or the script's modules may have changed."""
         kept, before = [set(KEPT.names), look.covered], self._modules
         outdated, self._kept = kept != self._kept, list(kept)
         if (digest := addresses((*sys.modules, *sys.modules.values()))) != self._modules_digest:
@@ -319,7 +319,7 @@ class Inventory:
         self._constants = [(Entry(k, Role.PROGRAM, None), walker.of(v)) for k, v in program.items()]
 
     def _find_generators(self, look: Look, run: RunState, known: set[int]) -> None:
-        """Each is identified by its first state, so one without a fixed seed is never compared."""
+        """Add the generators, labelled by first state, so an unseeded one is never compared."""
         roots = [(name, value) for (_, name), value in look.values.items()]
         roots += (*run.training.objects.items(), *run.training.optimizers.items())
         roots += ((class_name(type(one.value)), one.value) for one in look.owners.values())
@@ -360,7 +360,7 @@ def _is_data(look: Look, key: Key, value: Any) -> bool:
 
 
 def _split(entry: Entry, depth: int) -> Iterator[Entry]:
-    """So that a timer in a dict is told from a counter beside it."""
+    """Split a small dict into an entry per item, to tell a timer from a counter beside it."""
     value = entry.value
     if issubclass(type(value), dict) and depth < _SPLIT_DEPTH_MAX:
         count, inside = items(value, _SPLIT_KEYS_MAX)
@@ -376,7 +376,7 @@ def _split(entry: Entry, depth: int) -> Iterator[Entry]:
 
 
 def _settings(look: Look) -> Iterator[Entry]:
-    """Such as the rates of all dropout layers, and whether they are in training mode."""
+    """Entries for the layers' plain settings, such as dropout rates and training modes."""
     found: dict[tuple[type, str], list[Any]] = defaultdict(list)
     for layer in look.layers:
         if id(layer) not in look.owners:  # Module.__init__ has set torch's attributes first

@@ -71,13 +71,13 @@ class Suspect:
     declared: Severity | None = Severity.LOST  # at most, unless the step puts an array into it
 
     def before_step(self) -> Note:
-        """What is certain, whatever the step does."""
+        """The note, with the severity that is certain whatever the step does."""
         limits = self.if_rebuilt, self.if_written, self.if_unused, self.declared
         least = min(one or Severity.POSSIBLE for one in limits) if self.label else self.declared
         return replace(self.note, severity=min(least or Severity.POSSIBLE, self.note.severity))
 
     def after_step(self, reading: Reading | None) -> Note | None:
-        """None: it is harmless."""
+        """The note, given the value's ``reading`` after the step; None if it is harmless."""
         limit, digest = self.if_written, reading and short_digest(reading)
         if digest is None or digest == self.now:
             limit = self.if_unused
@@ -151,7 +151,7 @@ class Suspects:
         return UnsavedNote(severity, saving.subject + item, other, saving=saving)
 
     def _is_declared_harmless(self, key: Key) -> bool:
-        """By a leading underscore in one of the loop's variables, as for a rollback in place."""
+        """Whether it is a variable of the loop with a leading ``_``, as for a rollback in place."""
         scope, name = key
         on_stack = any(
             scope in (one.scope, one.scope.partition(":")[0]) for one in self._look.loops
@@ -159,7 +159,7 @@ class Suspects:
         return on_stack and name.startswith("_")
 
     def _missing_attributes(self) -> Iterator[tuple[Entry, Reading, Stored]]:
-        """Those that training had added to an object.  Only the source has their names."""
+        """The attributes that training had added to an object.  Only the source has their names."""
         if all(one.first for one in self._stored.values()):
             return
         assigned: dict[str, list[str]] = {}
@@ -221,7 +221,7 @@ class Suspects:
         return UnsavedNote(severity, entry.label, "set it from the step number", saving=saving)
 
     def _generator(self, entry: Entry) -> Note:
-        """The search has named it after a value, a library's global, or a layer's attribute."""
+        """The note for a lost RNG, named after a value, a library's global or a layer attribute."""
         look, root = self._look, entry.key[1]
         subject, (home, _, name) = f"the random generator in {root}", root.rpartition(".")
         for key, value in look.values.items():
@@ -236,7 +236,7 @@ class Suspects:
         return Note(Severity.LOST, subject, _GENERATOR_REMEDY)
 
     def _position(self, entry: Entry) -> Note | None:
-        """Of a generator that is where it was before the saved process's first step."""
+        """Judge a generator that is back where it was before the saved process's first step."""
         name = self._script.name(entry.key)
         if not entry.value or name is None or name in self._script.derived:
             return None  # one that has not started may yet go to the restored position
@@ -245,7 +245,7 @@ class Suspects:
         return self._note(Severity.LOST, self._finding(entry.key)) if self._is_read(name) else None
 
     def _held(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
-        """An attribute of a library's object."""
+        """Judge an attribute of a library's object."""
         script, (label, name), digest = self._script, entry.key, short_digest(now)
         held = self._look.held_objects[label]
         key = id(held.value), name
@@ -313,7 +313,7 @@ class Suspects:
     def _set_up(
         self, entry: Entry, now: Reading, then: Stored, name: Name, finding: Finding
     ) -> Suspect | None:
-        """Training does not change it, but the set-up has given it another value this time."""
+        """Judge a value that training does not change, but that this set-up has made different."""
         of_process = name in self._script.influence.of_process and not now.holds & ~_SCALARS
         if of_process or not self._is_read(name):
             return None
@@ -463,7 +463,6 @@ def _if_rebuilt(entry: Entry, if_written: Severity | None) -> Severity | None:
 
 
 def _last_name(entry: Entry) -> str:
-    """Of the variable, the attribute or the item."""
     return re.split(r"\['", entry.item)[-1].removesuffix("']") or entry.key[1]
 
 
@@ -472,6 +471,6 @@ def _is_time_of_day(value: object) -> bool:
 
 
 def _is_timer(entry: Entry, now: Reading) -> bool:
-    """By its name, or because it is the time of day."""
+    """Whether the value is named like a time, or is the time of day."""
     by_name = not now.holds & ~_SCALARS and names_time(_last_name(entry))
     return by_name or _is_time_of_day(entry.value)

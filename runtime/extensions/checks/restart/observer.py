@@ -208,7 +208,7 @@ class RestartCheckObserver(ResumeObserver):
         return FingerprintLog(context.telemetry_fd, writer)
 
     def _finish_snapshot(self) -> None:
-        """Once per restart, so that the comparison sees snapshots and steps in their order."""
+        """Await the snapshot, once per restart, so snapshots and steps are compared in order."""
         if self._comparison is not None and self._steps:
             self._generation.backend.drain()
 
@@ -313,14 +313,14 @@ class RestartCheckObserver(ResumeObserver):
             self._publish()
 
     def _publish_provisional(self) -> None:
-        """For the case that another failure comes before the first update is compared."""
+        """Publish what is known, in case of another failure before the first update is compared."""
         if (values := self.provisional()) is not None and self._log is not None:
             why = "no repeated step was compared before the ranks ended"
             steps = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why, provisional=True)
             self._log.put_result(values.with_steps(steps, compared=False))
 
     def _publish(self) -> None:
-        """Once, after the steps' result is known."""
+        """Publish the result once, after the steps' result is known."""
         if self._of_steps is None or self._log is None:
             return
         (steps, compared), self._of_steps = self._of_steps, None

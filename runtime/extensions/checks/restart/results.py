@@ -16,7 +16,7 @@ _REMEDY_BYTES_MAX = 2500  # a result has 4096
 
 @dataclass(frozen=True, slots=True)
 class UnsavedNote(Note):
-    """Of a value that is in no snapshot.  ``remedy`` is an alternative to ``saving``."""
+    """A note about a value that is in no snapshot.  ``remedy`` is an alternative to ``saving``."""
 
     saving: Remedy = field(kw_only=True)
 
@@ -34,11 +34,11 @@ class ValuesResult:
 
     @property
     def about_logs(self) -> str:
-        """A sentence, or ""."""
+        """A message that names the lost values which are only logged, or ""."""
         return _listed(self.logged) and f"Only logged, and started anew: {_listed(self.logged)}"
 
     def with_steps(self, steps: RestartCheck, *, compared: bool) -> RestartCheck:
-        """``compared``: ``steps`` rests on a repeated step, even if it is unchecked."""
+        """Combine with ``steps``; ``compared``: it rests on a repeated step, even if unchecked."""
         check = self._combined(steps, compared=compared)
         is_alarm = check.outcome is CheckOutcome.DIFFERS
         return check if is_alarm or check.remedy else replace(check, remedy=self.about_logs)
@@ -82,7 +82,7 @@ class ValuesResult:
         return replace(steps, outcome=CheckOutcome.EXACT, reason=reason)
 
     def _remedy(self, notes: Sequence[Note]) -> str:
-        """For all of them, with one ``recovery.keep``: a second would replace the first."""
+        """One remedy for all notes, with one ``recovery.keep``: a second would replace it."""
         unsaved = [one for one in notes if isinstance(one, UnsavedNote)]
         lines = remedy_lines((one.saving for one in unsaved), self.entries)
         saving = "; ".join(lines).replace(", add: ", ", add ")

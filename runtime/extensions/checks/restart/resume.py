@@ -60,14 +60,14 @@ class ResumeObserver(StepObserver):
         self._boundary: tuple[int, int] | None = None  # step and epoch, until the script goes on
 
     def before_restore(self) -> None:
-        """An optimizer shares its tensors with a ``state_dict`` that the script has loaded."""
+        """Note the optimizers' tensors, which a ``state_dict`` that the script loaded may share."""
         if self._run not in _inventories:
             for optimizer in self._run.training.optimizers.values():
                 values = first_state(optimizer).values()
                 self._loaded.update((id(one), one) for one in values if isinstance(one, Tensor))
 
     def _is_loaded_state(self, value: object) -> bool:
-        """Whether it is that dict's "state", which training changes only by that sharing."""
+        """Whether ``value`` is a loaded dict's "state", changed only through shared tensors."""
         first = next(iter(value.values()), None) if type(value) is dict else None
         return type(first) is dict and any(id(one) in self._loaded for one in first.values())
 
@@ -83,23 +83,23 @@ class ResumeObserver(StepObserver):
         self._generation.backend.complete_small = self._with_inventory
 
     def before_batch(self) -> None:
-        """The script is where it was at the snapshot."""
+        """Compare the values once, now that the script is where it was at the snapshot."""
         if self._suspects is None:
             self._suspects = []
             self._look_first()
 
     def step_began(self, now_ns: int) -> None:
-        """The script goes on."""
+        """Note that the script has left the step boundary."""
         self._boundary = None
 
     def before_snapshot(self) -> None:
-        """The first update has shown which values a step sets itself."""
+        """Note the boundary, and look again once an update has shown what a step sets itself."""
         self._boundary = self._run.step, self._run.data.epoch
         if self._lifecycle.stepped:
             self._look_again()
 
     def before_finish(self) -> None:
-        """No update follows."""
+        """Take the second look now, since no update follows."""
         self._look_again()
 
     def _with_inventory(self, step: int, small: SmallState) -> SmallState:
@@ -107,7 +107,7 @@ class ResumeObserver(StepObserver):
 
     @guarded(RESTART_CHECK)
     def _add_inventory(self, step: int, small: SmallState) -> SmallState | None:
-        """None for a boundary that is saved late, when the values have moved on."""
+        """``small`` with an inventory; None for a late save, when the values have moved on."""
         run = self._run
         if self._boundary != (step, run.data.epoch) or run not in _inventories or in_cuda_graph():
             return None

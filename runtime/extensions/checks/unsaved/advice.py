@@ -24,7 +24,7 @@ from ftrain.runtime.state.values.objects import attributes, defines, is_scripts,
 
 @dataclass(frozen=True, slots=True)
 class Remedy:
-    """For one value, to which it does not refer."""
+    """How to save one value.  It holds no reference to the value."""
 
     subject: str
     where: str = ""  # the call of ftrain.keep() belongs; "": there is none
@@ -64,7 +64,7 @@ def advice_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
 
 
 def remedy_lines(remedies: Iterable[Remedy], entries: Sequence[str]) -> list[str]:
-    """One for each function or object.  ``entries``: those that ``recovery.keep`` has already."""
+    """A line of advice per function or object.  ``entries``: the current ``recovery.keep``."""
     kept: dict[tuple[str, str], dict[str, None]] = {}  # by where the line goes, and its owner
     distinct = list(dict.fromkeys(remedies))
     for one in (one for one in distinct if one.where):
@@ -152,7 +152,7 @@ def _entry(finding: Finding) -> str:
 
 
 def _entry_for_held(held: HeldObject, name: str) -> str:
-    """All of the layer's object if possible: its other attributes may only change later."""
+    """A ``recovery.keep`` entry, if possible for the whole object, whose rest may change later."""
     whole, kind = vars(held.layer).get(held.attribute), type(held.value)
     parts = kept_parts(whole) if is_kept_in_parts(whole) else ()
     if has_state(type(whole)) or any(of is held.value and k == name for _, of, k, _ in parts):
@@ -161,7 +161,7 @@ def _entry_for_held(held: HeldObject, name: str) -> str:
 
 
 def _registration(finding: Finding, look: Look) -> str:
-    """For a module or an optimizer, which ``ftrain.keep`` would copy in every step."""
+    """Advice to register a module or optimizer, which ``ftrain.keep`` would copy in every step."""
     kind, name = type(finding.value), finding.name
     if finding.owner is None and issubclass(kind, torch.nn.Module):
         return f"register it: {_register(f'{name}={name}', look)}"

@@ -72,7 +72,7 @@ _ITEMS_MAX = 4096  # among which the holders of an object are searched, in one v
 
 
 class ScriptAnalysis:
-    """Of the loop that ``look`` was taken in; ``modules``: the globals of those to read."""
+    """Analyses the loop that ``look`` was taken in; ``modules``: each source module's globals."""
 
     def __init__(self, look: Look, modules: Mapping[str, Mapping[str, Any]]) -> None:
         self.look, has_trainer = look, look.has_trainer
@@ -112,7 +112,7 @@ class ScriptAnalysis:
         return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
 
     def family(self, owner: Owner) -> str:
-        """Of its class."""
+        """The :meth:`Program.family` of the owner's class."""
         kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
         own = next(iter(own_classes(kind)), kind)
         return self.program.family(class_name(own).rpartition(".")[2])
@@ -145,7 +145,7 @@ class ScriptAnalysis:
 
     @cached_property
     def _holders(self) -> dict[int, list[Key]]:
-        """By an owner's id: the values that are it, contain it, or are bound to it."""
+        """For each owner's id, the values that are the owner, contain it, or are bound to it."""
         found: dict[int, list[Key]] = defaultdict(list)
         for key, value in self.look.values.items():
             pending = [] if is_atom(value) else [value]
@@ -162,7 +162,7 @@ class ScriptAnalysis:
 
     @cached_property
     def callbacks(self) -> list[Accesses]:
-        """Of each function that the loop is not seen to call, but a library may: a hook."""
+        """The accesses of each hook: a function that a library may call, but not the loop."""
         return list(self._callbacks.values())
 
     def may_change(self, name: Name, *, from_elsewhere: bool) -> bool:
@@ -196,7 +196,7 @@ class ScriptAnalysis:
         return {one: self._of_callback(one) for one in others if one.name not in ignored}
 
     def _of_callback(self, scope: Scope) -> Accesses:
-        """Another call sets new local variables, not those that a closure holds on to."""
+        """A hook's accesses.  Another call sets new locals, not those that a closure holds."""
         seen = self._liveness.of_function(scope)
         if _yields(scope):
             return seen  # the same call goes on
@@ -204,7 +204,7 @@ class ScriptAnalysis:
 
     @cached_property
     def read_afterwards(self) -> set[Name]:
-        """By the code that follows the loop."""
+        """The names that the code after the loop may read."""
         found: set[Name] = set()
         for one in (one for one in self.look.loops if one.scope in self.scopes):
             scope = self.scopes[one.scope]
@@ -323,7 +323,7 @@ def _yields(scope: Scope) -> bool:
 
 
 def _loops_around(line: int, scope: Scope) -> list[ast.For | ast.While]:
-    """Innermost first."""
+    """The loops that contain ``line``, innermost first."""
     loops = [node for node in scope.nodes if isinstance(node, ast.For | ast.While)]
     around = [loop for loop in loops if loop.lineno <= line <= (loop.end_lineno or line)]
     return sorted(around, key=lambda loop: -loop.lineno)

@@ -62,7 +62,7 @@ class Subclass:
 
 
 class TrainerAttributes:
-    """Every rank has to create it, before the state is restored.
+    """Saves a trainer's added attributes.  Every rank has to create it before the restore.
 
     Args:
         registered: the models, optimizers and other objects that the Session saves.
@@ -128,7 +128,7 @@ class TrainerAttributes:
         self._stop_flags.update(name for name in flags if before.get(name) is not live[name])
 
     def _find_synced(self) -> dict[str, bool]:
-        """The paths of those modules, each with whether it is the same on all ranks."""
+        """The paths of the ``synced`` modules, each with whether it is the same on all ranks."""
         found = {}
         for place in self._places:
             named = place.holder is self._subclass.owner and place.key in self._subclass.synced
@@ -239,7 +239,7 @@ class TrainerAttributes:
         return storable.other_bytes + (storable.tensor_bytes if is_small else 0)
 
     def _give_up(self, place: Place, why: str, updates: int) -> None:
-        """What the first step creates, such as a client, is created again after a restart."""
+        """Report an unsavable value, unless the first step created it, as it will on a restart."""
         path = place.path
         if updates <= 1 and path not in self._changing:
             self._watches[path] = watch = self._watch(place)

@@ -121,7 +121,7 @@ class UnsavedObserver(StepObserver):
 
 
 def _read(look: Look, run: RunState) -> dict[Key, Reading]:
-    """Without what is saved under another name, such as a view of a parameter."""
+    """Read the values, except what is saved under another name, such as a parameter's view."""
     storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
     restored = look.saved | look.data | look.user
     walker = Walker(restored, ignored=lambda one: storage_of(one) in storages())

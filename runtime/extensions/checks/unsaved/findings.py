@@ -60,7 +60,7 @@ class Finding:
 
 
 class Findings:
-    """``script`` is of the newest of ``samples``; the first of them precedes the first step."""
+    """The unsaved values.  ``samples`` start before the first step; ``script`` is for the last."""
 
     def __init__(self, script: ScriptAnalysis, samples: Sequence[Sample]) -> None:
         self._script, self._look, self._samples = script, script.look, samples
@@ -165,7 +165,7 @@ class Findings:
         return self._is_replaced(variable) or variable in self._derived
 
     def _saved_attributes(self, owner: Owner, family: str) -> set[str] | None:
-        """Those that its methods for saving and loading mention; None: it may be all of them."""
+        """The attributes that the owner's save and load methods mention; None: possibly all."""
         if not owner.saved:
             return set()
         kind = type(owner.value)
@@ -196,6 +196,6 @@ def differs(key: Key, earlier: Sample, later: Sample) -> bool:
 
 
 def _is_data(value: object) -> bool:
-    """As opposed to a model, a file or another library's object."""
+    """Whether ``value`` is plain data, and not a model, a file or another library's object."""
     data = (int, float, str, tuple, list, dict, set, torch.Tensor, np.ndarray, np.generic)
     return value is None or issubclass(type(value), data) or module_of(type(value)) == "collections"

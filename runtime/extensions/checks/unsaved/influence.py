@@ -295,7 +295,7 @@ def _is_logging(name: str) -> bool:
 
 
 def names_time(name: str) -> bool:
-    """Whether it sounds like that of a time or a speed."""
+    """Whether ``name`` suggests a time or a speed."""
     return not _TIMES.isdisjoint(words(name))
 
 

@@ -55,11 +55,7 @@ _CLASSES_MAX = 1024
 
 
 class LibraryObjects:
-    """Looks at those attributes of the models' layers that held such objects in the first look.
-
-    Args:
-        limit: it stops after so many values.
-    """
+    """Reads up to ``limit`` values from layer attributes that held library objects at first."""
 
     def __init__(self, look: Look, limit: int) -> None:
         self._limit, self._kinds = limit, dict[int, tuple[type, bool]]()
@@ -73,7 +69,7 @@ class LibraryObjects:
         self._places = [one[:3] for one in sorted(found, key=lambda one: not one[3])]
 
     def add_to(self, look: Look) -> bool:
-        """Returns whether it has added all."""
+        """Add the objects' attributes to ``look``; returns whether all fit within the limit."""
         seen: set[int] = set()
         for reference, label, name in self._places:
             if (layer := reference()) is None or id(value := vars(layer).get(name)) in seen:
@@ -130,7 +126,7 @@ def _has_plain_instances(kind: type) -> bool:
 
 
 def _parts(value: Any, *, is_object: bool) -> Iterator[tuple[str, str, Any]]:
-    """Each with the expression that leads to it, and its name if it is an attribute."""
+    """The attributes or items of ``value``, as (access expression, attribute name or "", part)."""
     if is_object:
         skipped = _SET_BY_SAVING.get(module_of(type(value)).partition(".")[0], ())
         return ((f".{k}", k, part) for k, part in attributes(value).items() if k not in skipped)
@@ -141,7 +137,7 @@ def _parts(value: Any, *, is_object: bool) -> Iterator[tuple[str, str, Any]]:
 
 
 def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:
-    """Those that tell whether the script's own layers use their changed objects only for logs."""
+    """The modules that show whether the script's layers use their changed objects only for logs."""
     found: dict[str, Mapping[str, Any]] = {}
     for held in (look.held_objects[key[0]] for key in changed if key in look.held):
         found |= _modules(type(held.value)) if is_scripts(module_of(type(held.layer))) else {}
@@ -159,7 +155,7 @@ def reads_own_writes(kind: type, attribute: str) -> bool | None:
 
 
 def _modules(kind: type) -> dict[str, Mapping[str, Any]]:
-    """The globals of those that define the class and its bases."""
+    """The globals of the modules that define the class and its bases."""
     names = (name for name in map(module_of, classes(kind)) if name in sys.modules)
     own = (name for name in names if name.partition(".")[0] not in sys.stdlib_module_names)
     return {name: globals_of(sys.modules[name]) for name in own}

@@ -27,7 +27,7 @@ _NO_SETTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx", "rank
 
 @dataclass
 class Accesses:
-    """Of a piece of code, and of the known functions that it calls."""
+    """The reads and writes of a piece of code, and of the known functions that it calls."""
 
     may_read: set[Name] = field(default_factory=set)  # on some path, before it is set
     reads_first: set[Name] = field(default_factory=set)  # before any statement that may set it
@@ -57,14 +57,14 @@ class Accesses:
             self.always_advanced |= later.always_advanced
 
     def write(self, names: list[Name]) -> None:
-        """Append a statement that sets or changes them."""
+        """Append a statement that sets or changes ``names``."""
         self.written.update(names)
         self.touched.update(names)
         self.updated.update(self.may_read.intersection(names))
 
 
 def unordered(parts: Collection[Accesses]) -> Accesses:
-    """Of functions that run in an unknown order: what one only reads, another has set."""
+    """Combine functions that run in an unknown order: what one only reads, another has set."""
     whole = Accesses()
     for part in parts:
         whole.then(Accesses(always_set=part.always_set - part.may_read))
@@ -75,7 +75,7 @@ def unordered(parts: Collection[Accesses]) -> Accesses:
 
 
 class Liveness:
-    """``models``: the names of variables and attributes that hold a ``torch.nn.Module``."""
+    """Computes :class:`Accesses`.  ``models``: the names that hold a ``torch.nn.Module``."""
 
     def __init__(self, program: Program, models: Collection[str]) -> None:
         self._program, self._models = program, models
@@ -84,7 +84,7 @@ class Liveness:
         self._in_forward = False
 
     def of_loop(self, loop: ast.For | ast.While, scope: Scope) -> Accesses:
-        """One iteration."""
+        """The accesses of one iteration."""
         seen = Accesses()
         if isinstance(loop, ast.For):
             self._set(loop.target, scope, seen)
@@ -94,13 +94,13 @@ class Liveness:
         return seen
 
     def of_methods(self, names: Iterable[str], family: str | None = None) -> Accesses:
-        """The methods with these names, of all classes or of one family."""
+        """The accesses of the methods with these names, in all classes or in one family."""
         found = [one for name in names for one in self._program.functions.get(name, ())]
         found = [one for one in found if one.is_method and family in (None, one.family)]
         return unordered([self.of_function(one) for one in found])
 
     def of_forward(self) -> Accesses:
-        """A call of a model.  What it writes in some steps only is usually a cache."""
+        """The accesses of a model's call.  What it writes in some steps only is usually a cache."""
         if self._in_forward:
             return Accesses()
         self._in_forward = True
@@ -109,11 +109,11 @@ class Liveness:
         return seen
 
     def of_block(self, body: Iterable[ast.AST], scope: Scope) -> Accesses:
-        """Statements of ``scope``."""
+        """The accesses of these statements of ``scope``."""
         return self._block(body, scope, Accesses())
 
     def of_function(self, scope: Scope) -> Accesses:
-        """One call."""
+        """The accesses of one call."""
         if scope not in self.functions:
             self.functions[scope], seen = Accesses(), Accesses()  # for recursive calls
             self._block(scope.body, scope, seen)

@@ -54,11 +54,9 @@ class Place:
 
 
 class Search:
-    """The places in ``owner``.
+    """Finds the places in ``owner``, except its attributes in ``left_out``.
 
-    Args:
-        saved: the ids of the objects that are saved in another way.
-        left_out: attributes of ``owner`` that are never saved.
+    ``saved`` has the ids of the objects that are saved in another way.
     """
 
     def __init__(self, owner: Any, saved: Collection[int], left_out: Collection[str]) -> None:
@@ -70,14 +68,14 @@ class Search:
         self.holders: dict[str, Any] = {}  # by path, as of the newest search
 
     def places(self, *, before_training: bool) -> list[Place]:
-        """An object that first appears during training is a value: a restart would not have it."""
+        """List the places.  An object that training creates is a value: a restart would lack it."""
         self.holders = {}
         owner, inherited = self._owner, _inherited(self._owner)
         seen = {id(owner), *(id(v) for k, v in vars(owner).items() if k in inherited)}
         return list(self._inside(type(owner).__name__, owner, seen, 0, before_training))
 
     def tensors(self, place: Place) -> Tensors:
-        """Those of a place of that kind."""
+        """The tensors of a place that holds a tensor or a module."""
         if isinstance(place.value, torch.Tensor):
             return Tensors({"": _stored(place.value)})
         known = self._modules.get(place.path)
@@ -123,7 +121,7 @@ class Search:
         ]
 
     def _kind(self, value: Any) -> Kind | None:
-        """None: it is left to others."""
+        """How ``value`` is saved; None if it is not saved here."""
         kind = type(value)
         if isinstance(value, torch.Tensor):
             trained = isinstance(value, torch.nn.Parameter) or value.requires_grad
@@ -167,7 +165,7 @@ class ModuleTensors:
         self._sharded = {name: one for name, one in self.now().items() if is_dtensor(one)}
 
     def now(self) -> Tensors:
-        """Each once, by its name without wrappers."""
+        """The current tensors, each once, by its name without wrappers."""
         found, seen = Tensors(), set[int]()
         for prefix, part in self._parts:
             for held in (part._parameters, part._buffers):

@@ -45,7 +45,7 @@ class Scope:
 
 
 class Program:
-    """``modules``: the globals of each.  One whose source can't be read is left out."""
+    """Parses the modules with these globals.  One whose source can't be read is left out."""
 
     def __init__(self, modules: Iterable[Mapping[str, Any]]) -> None:
         self.scopes: list[Scope] = []
@@ -258,7 +258,7 @@ def is_self(node: ast.AST) -> bool:
 
 
 def last_name(node: ast.AST | None) -> str:
-    """Of a variable or an attribute; "" for other nodes."""
+    """The name of a variable or an attribute; "" for other nodes."""
     return node.id if isinstance(node, ast.Name) else str(getattr(node, "attr", ""))
 
 

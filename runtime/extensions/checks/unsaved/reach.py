@@ -204,7 +204,7 @@ class Reach:
         return stop
 
     def _watch(self, objects: list[Any]) -> Watch | None:
-        """Of all that visits to them read."""
+        """A watch on everything that visits to ``objects`` read."""
         views: dict[int, set[View]] = defaultdict(set)
         namespaces: set[int] = set()
         for value in objects:

@@ -34,7 +34,7 @@ _BATCH = "ftrain.batch"  # the key of a dict that stands for a tokenizer's or pr
 
 
 class UnstorableError(Exception):
-    """Says why, as a predicate of the value."""
+    """A value can't be saved.  The message says why, worded to follow the value's name."""
 
 
 class Storable:

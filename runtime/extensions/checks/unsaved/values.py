@@ -124,11 +124,9 @@ class Look:
 
 
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
-    """The variables of the calling script, and the attributes of its objects.
+    """Collect the calling script's variables, or only ``variables``, and its objects' attributes.
 
-    Args:
-        variables: the only ones to look at.
-        instances: how many objects of one class.
+    ``instances`` limits the number of objects of one class.
     """
     look = Look()
     watched = _registered(look, run)

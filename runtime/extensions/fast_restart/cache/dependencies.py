@@ -215,7 +215,7 @@ class _Recorder:
             stamps[path] = status_stamp(path) if event == "stat" else file_stamp(path)
 
     def _note_open(self, path: str, mode: int, is_new: bool) -> bool:
-        """Returns False for a directory."""
+        """Record that ``path`` is opened; returns False for a directory."""
         with suppress(OSError, ValueError):
             status = os.stat(path)
             if stat.S_ISDIR(status.st_mode):
@@ -273,7 +273,7 @@ def _mapped_files() -> set[str]:
 
 
 def _namespace(module: object) -> dict[str, Any]:
-    """Without running a lazy module's code."""
+    """A module's ``__dict__``, read without running a lazy module's code."""
     is_module = issubclass(type(module), ModuleType)
     return object.__getattribute__(module, "__dict__") if is_module else {}
 
@@ -330,7 +330,7 @@ def file_stamp(path: str) -> str:
 
 
 def status_stamp(path: str) -> str:
-    """As :func:`file_stamp`, without looking into a directory."""
+    """A stamp of a file's size and modification time.  A directory's contents are ignored."""
     try:
         status = os.stat(path)
     except (OSError, ValueError):

@@ -289,7 +289,7 @@ def _class_parts(kind: type) -> list[object]:
 
 
 def _tokenizer_parts(tokenizer: Any) -> list[object]:
-    """Without the truncation and padding of its last call, which each call sets anew."""
+    """A tokenizer's state, without the truncation and padding, which each call sets anew."""
     backend = json.loads(tokenizer.backend_tokenizer.to_str())
     backend.update(truncation=None, padding=None)
     settings = {

@@ -12,7 +12,7 @@ _ANNOUNCED = "cached-"
 
 
 def results_directory(config: FtrainConfig, run_dir: str) -> Path:
-    """In the run directory, unless hosts may share only a separate checkpoint directory."""
+    """``cache`` in the run directory, or in the checkpoint directory if only that may be shared."""
     shared = shared_directory(config)
     is_separate = shared == Path(config.checkpoint.dir) and not shared.is_relative_to(run_dir)
     return Path(shared if is_separate else run_dir, "cache")
@@ -25,7 +25,7 @@ def announce_result(place: RankEnvironment, digest: str) -> None:
 
 
 def announced_results(config: FtrainConfig) -> list[Path]:
-    """The files of those results."""
+    """The files of the results given to :func:`announce_result`."""
     directory = results_directory(config, config.launch.run_dir)
     names = launch_handoff(config).names(_ANNOUNCED)
     return [directory / f"{name.removeprefix(_ANNOUNCED)}.pt" for name in names]

@@ -114,7 +114,7 @@ def _as_tensor(value: Any) -> torch.Tensor | None:
 
 
 def _digest(tensors: list[torch.Tensor]) -> str:
-    """Of what ``torch.save`` keeps: whole storages, and each tensor's view of its storage."""
+    """Hash what ``torch.save`` keeps: whole storages, and each tensor's view of its storage."""
     hasher, numbers = xxhash.xxh3_128(), dict[int, int]()
     for tensor in tensors:
         storage = tensor.untyped_storage()

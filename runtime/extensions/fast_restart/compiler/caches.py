@@ -36,7 +36,7 @@ _patches = Patches(COMPILE_CACHES)
 
 @guarded(COMPILE_CACHES)
 def share_compile_caches(handoff: Handoff, rank: int, *, copy: bool = True) -> None:
-    """In a rank, before its script runs.  Nothing is read or written until it compiles.
+    """Hook Inductor's caches before a rank's script runs.  There is no I/O until it compiles.
 
     Without ``copy``, the process only uses the files of ``rank``.
     """

@@ -209,7 +209,7 @@ def meet(store: Store, key: str, count: int) -> None:
 
 
 def _script_groups() -> dict[str, Any]:
-    """Without torch's names, which depend on whether a group was split from another."""
+    """The script's groups, keyed by their ranks: torch's names depend on whether one was split."""
     found, seen = {}, Counter[str]()
     for group, name in list(_c10d._world.pg_names.items()):
         if not name.startswith(_OWN):

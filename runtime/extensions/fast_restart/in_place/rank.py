@@ -32,14 +32,14 @@ _current: InPlaceRank | None = None
 def install(
     context: RankContext, launcher: rank_process.Launcher, rerun: ExitStack | None = None
 ) -> InPlaceRank:
-    """In a rank, before its script runs.  ``rerun``: see :func:`.entry.before_script`."""
+    """Set up in-place recovery before the script.  ``rerun``: see :func:`.entry.before_script`."""
     global _current
     _current = InPlaceRank(context, launcher, rerun)
     return _current
 
 
 def installed() -> InPlaceRank | None:
-    """None without ``recovery.in_place``, and in the processes that a rank forks."""
+    """What :func:`install` made; None without ``recovery.in_place``, and in a rank's forks."""
     return _current if rank_process.launcher() is not None else None
 
 
@@ -77,7 +77,7 @@ class InPlaceRank:
         self._guard_files(patches, private=formation.warm_up)
 
     def close(self) -> None:
-        """After a run of a warm-up."""
+        """Undo the patches, after a run of a warm-up."""
         self.during_set_up.close()
         self._patches.close()
         self.router.errors = None  # it leads to the model
@@ -96,7 +96,7 @@ class InPlaceRank:
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
-        """Around collectives that are not the script's, and that a new rank can do without."""
+        """Don't record the block's collectives, which are ftrain's own and no new rank needs."""
         set_up, self.router.set_up = self.router.set_up, None
         try:
             yield
@@ -175,7 +175,7 @@ class InPlaceRank:
     # ---- what a discarded step must not do
 
     def _guard_files(self, patches: Patches, *, private: bool) -> None:
-        """``private``: the files are a warm-up's own."""
+        """Guard a discarded step's saves and received objects; ``private``: warm-up files."""
 
         def before(what: str) -> Callable[..., Any]:
             def guarded(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -39,7 +39,7 @@ _TOO_LARGE = f"its set-up receives more than {BYTES_MAX >> 20} MiB from other ra
 
 
 class Result(msgspec.Struct):
-    """Of one collective."""
+    """The recorded result of one collective."""
 
     call: str  # the operator, and its outputs' types and shapes
     inputs: int  # their digest; 0: they may differ
@@ -51,7 +51,7 @@ class SetUpRecord(msgspec.Struct):
 
     epoch: int  # in which all ranks ran their set-up
     results: list[Result] = msgspec.field(default_factory=list)
-    # Of each DDP module after its constructor's broadcast; empty if the rank had them already.
+    # Each DDP module's weights after its first broadcast; empty if the rank had them already.
     weights: list[list[bytes]] = msgspec.field(default_factory=list)
     groups: list[str] = msgspec.field(default_factory=list)
     problem: str = ""  # why no new rank can join
@@ -153,7 +153,7 @@ class Player:
         return result
 
     def weights(self, tensors: Sequence[torch.Tensor], broadcast: Callable[[], None]) -> None:
-        """In place of DDP's first broadcast."""
+        """Fill ``tensors`` from the record, in place of DDP's first broadcast."""
         recorded = next(self._weights, None)
         if recorded is None or (recorded and [t.nbytes for t in tensors] != [*map(len, recorded)]):
             self._refuse("its set-up builds other DDP modules than the first set-up did")

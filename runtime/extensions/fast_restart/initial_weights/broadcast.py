@@ -27,7 +27,7 @@ _MARKER = b"ftrain:initialization-is-skipped"
 
 @contextmanager
 def sending(tensors: Sequence[torch.Tensor], storages: Storages, *, skips: bool) -> Iterator[None]:
-    """Around the broadcast, on its source rank.  ``skips``: the receivers need no values."""
+    """Wrap the broadcast on its source rank.  ``skips``: the receivers need no values."""
     with ExitStack() as afterwards:
         for tensor in _tracked_whole(tensors, storages):
             storage = tensor.untyped_storage()
@@ -48,7 +48,7 @@ def receiving(
     *,
     restores: bool,
 ) -> Iterator[None]:
-    """Around the broadcast, on the other ranks.
+    """Wrap the broadcast on a receiving rank.
 
     ``storages``: None if this rank tracks none.  ``restores``: the source may have skipped.
     """
@@ -72,7 +72,7 @@ def receiving(
 
 
 def _tracked_whole(tensors: Sequence[torch.Tensor], storages: Storages) -> list[torch.Tensor]:
-    """Those that alone make up a tracked storage.  The others get their values."""
+    """The tensors that alone make up a tracked storage.  The others get their values."""
     users = Counter(map(storage_of, tensors_in(tensors)))
     found = []
     for tensor in tensors_in(tensors):

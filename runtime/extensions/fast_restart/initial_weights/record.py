@@ -54,7 +54,7 @@ class Record:
             self._files.write(f"{_RECEIVER}{self._rank}", b"1")
 
     def state_after(self, call: str, before: torch.Tensor) -> torch.Tensor | None:
-        """None: no earlier attempt has made this call with this generator state."""
+        """The RNG state after ``call``; None if no earlier attempt made it from ``before``."""
         key = _key(call, before)
         if (after := self._earlier.get(key)) is None:
             return None

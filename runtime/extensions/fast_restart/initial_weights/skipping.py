@@ -130,7 +130,7 @@ class Skipping:
 
     @contextmanager
     def overwriting(self, tensors: Iterable[torch.Tensor]) -> Iterator[None]:
-        """Around code that writes all of ``tensors``, or raises."""
+        """Wrap code that overwrites all of ``tensors``, or raises."""
         if (mode := self._mode) is None or not self._tracking or not _remove_mode(mode):
             yield
             return
@@ -221,14 +221,14 @@ def _is_harmless(thread: threading.Thread) -> bool:
 
 
 def _insert_mode(mode: Any) -> None:
-    """Below the script's own modes, which it will pop; a default device has to stay lowest."""
+    """Insert ``mode`` below the script's modes, which it will pop, but above a default device."""
     modes = _pop_modes()
     modes.insert(sum(map(is_default_device, modes)), mode)
     _push_modes(modes)
 
 
 def _remove_mode(mode: Any) -> bool:
-    """Returns whether it was on this thread's stack."""
+    """Take ``mode`` off this thread's stack; returns whether it was there."""
     modes = _pop_modes()
     _push_modes(one for one in modes if one is not mode)
     return any(one is mode for one in modes)

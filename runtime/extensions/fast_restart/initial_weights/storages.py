@@ -89,7 +89,7 @@ class Storages:
         self.escaped = weakref.WeakSet[Storage]()  # the script may hold a pointer into these
 
     def get(self, storage: Storage | None) -> Contents | None:
-        """None: it is not tracked."""
+        """What belongs in ``storage``; None if it is not tracked."""
         return None if storage is None else self._tracked.get(storage)
 
     def span_of(self, tensor: torch.Tensor) -> tuple[int, int] | None:
@@ -142,7 +142,7 @@ class Storages:
 
     @contextmanager
     def unguarded(self, storage: Storage) -> Iterator[None]:
-        """For an operation whose result doesn't depend on the values, or is tracked too."""
+        """Lift the guard, for an operation whose result ignores the values or is tracked too."""
         contents = self.untrack(storage)
         try:
             yield
@@ -198,7 +198,7 @@ def is_plain(tensor: object) -> bool:
 
 
 def storage_of(tensor: torch.Tensor) -> Storage | None:
-    """None for a tensor that has none, such as a sparse one."""
+    """The tensor's storage; None if it has none, as for a sparse one."""
     with _core.DisableTorchFunction():
         try:
             return tensor.untyped_storage()

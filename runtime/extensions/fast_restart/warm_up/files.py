@@ -150,7 +150,7 @@ class PrivateFiles:
         call(old, self._copy(new) if self._protected(new) else new)
 
     def _change(self, call: _Call, path: Any, *more: Any, **named: Any) -> None:
-        """Of the job's files, only the private copy is removed or changed."""
+        """Remove or change a file.  For one of the job's, only the private copy is affected."""
         if isinstance(path, int):
             call(path, *more, **named)
         elif not (whole := self._protected(path, named.get("dir_fd"))):
@@ -222,7 +222,7 @@ def wrap_when_imported(patches: Patches, module: str, path: str, around: _Call) 
 
 
 def _whole(path: Any, dir_fd: int | None = None) -> str:
-    """Absolute, and without links in its folder."""
+    """The absolute path, with the links in its folder resolved."""
     start = os.getcwd() if dir_fd is None else f"/proc/self/fd/{dir_fd}"
     folder, name = os.path.split(os.path.join(start, os.fsdecode(path)).rstrip("/"))
     return os.path.normpath(os.path.join(os.path.realpath(folder), name))
@@ -233,7 +233,7 @@ def _is_in(path: str, folder: str) -> bool:
 
 
 def _called_by_script(frame: FrameType) -> bool:
-    """Libraries start compilers and ask for versions."""
+    """Whether the caller is the user's code.  Libraries start compilers and ask for versions."""
     for one, _ in traceback.walk_stack(frame):
         package = str(one.f_globals.get("__name__")).partition(".")[0]
         if package != "ftrain" and package not in sys.stdlib_module_names:

@@ -59,7 +59,7 @@ class Libraries:
             self._remember(name, module)
 
     def watch(self, patches: Patches, set_up: ExitStack) -> None:
-        """Until ``patches`` is closed.  ``set_up`` closes before Dynamo would trace a watcher."""
+        """Watch until ``patches`` closes.  ``set_up`` closes before Dynamo traces a watcher."""
         patches.wrap(SourceFileLoader, "exec_module", self._import)
         patches.wrap(atexit, "register", self._at_exit)
         never_compiled(patches.wrap(dist.ProcessGroup, "rank", self._rank_call))
@@ -68,7 +68,7 @@ class Libraries:
         set_up.enter_context(watch_environment(self._variable_used))
 
     def reset(self) -> None:
-        """After a run, while the user's modules still exist."""
+        """Undo a run's changes to libraries.  Call it while the user's modules still exist."""
         self._settings.restore()
         for handler in self._exit_handlers:
             atexit.unregister(handler)
@@ -152,7 +152,7 @@ class Libraries:
 
 
 def live_meshes() -> list[Any]:
-    """Each knows its rank, and equals the next run's."""
+    """All live ``DeviceMesh`` objects.  Each knows its rank, and equals the next run's."""
     return [one for one in gc.get_referrers(DeviceMesh) if type(one) is DeviceMesh]
 
 
@@ -182,7 +182,7 @@ def _derives_from(value: Any, base: Any) -> bool:
 
 
 def _namespace(owner: Any) -> Any:
-    """A lazy module or class stays lazy."""
+    """The ``__dict__`` of a module or class, read so that a lazy one stays lazy."""
     kind: Any = type if issubclass(type(owner), type) else object
     return kind.__getattribute__(owner, "__dict__")
 

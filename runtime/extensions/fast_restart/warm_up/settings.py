@@ -26,14 +26,14 @@ _OF_SYS = ("stdin", "stdout", "stderr", "excepthook")
 
 
 class Settings:
-    """Remembers them as they are now."""
+    """Remembers the process's current settings."""
 
     def __init__(self) -> None:
         self._values, self._filters = _read(), list(warnings.filters)
 
     @contextmanager
     def keeping_changes(self) -> Iterator[None]:
-        """Around the import of a library."""
+        """Exempt the changes of the block, a library's import, from :meth:`restore`."""
         before, filters = _read(), list(warnings.filters)
         try:
             yield
@@ -42,7 +42,7 @@ class Settings:
             self._filters[:0] = [one for one in warnings.filters if one not in filters]
 
     def restore(self) -> None:
-        """Set them back."""
+        """Restore the remembered settings."""
         for (setter, *arguments), value in _changes(_read(), self._values).items():
             setter(*arguments, value)
         warnings.resetwarnings()
@@ -78,7 +78,7 @@ def _read_logging() -> _Values:
 
 
 def _read_torch() -> _Values:
-    """Those that change results, because the script may set them after a part of its set-up."""
+    """torch's settings that change results: the script may set them after a part of its set-up."""
     cudnn, device = torch.backends.cudnn, torch.get_default_device()
     values: _Values = {
         (torch.set_default_dtype,): torch.get_default_dtype(),

@@ -55,8 +55,7 @@ class Poll:
 class Exchanger:
     """One rank's side of the exchanges, of which one runs at a time.
 
-    Args:
-        paced_steps: of a round, if each group trains as many of them as it can; else 0.
+    ``paced_steps``: a round's steps, if each group trains as many of them as it can; else 0.
     """
 
     def __init__(

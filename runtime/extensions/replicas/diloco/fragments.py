@@ -86,7 +86,7 @@ class WholeShard(Shard):
         return whole if self._leads else torch.empty(0, dtype=whole.dtype, device="cpu")
 
     def copies(self, values: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """None: a GPU would hold the whole of all parameters at once."""
+        """Return no copies: a GPU would hold the whole of all parameters at once."""
         return []
 
     def gather(self, values: torch.Tensor | None = None) -> None:
@@ -107,7 +107,7 @@ class WholeShard(Shard):
 
 
 def whole_shard(parameter: torch.Tensor, state: StateTensor) -> WholeShard:
-    """Raises SessionError for a trained parameter of which rank 0 can't get all values."""
+    """The :class:`WholeShard` of a trained parameter; SessionError if rank 0 can't assemble it."""
     if state.place.owner or state.place.shape != parameter.shape:
         raise SessionError(
             f"{state.name} is neither in a DDP module nor a DTensor over all ranks of this group, "

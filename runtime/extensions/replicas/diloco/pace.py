@@ -40,7 +40,7 @@ class Stopwatch:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Around the work of an exchange."""
+        """Count the block's time as exchanging, not computing."""
         busy_s = self._lap()
         self._busy_s += busy_s
         self._unmeasured_s += busy_s
@@ -99,12 +99,12 @@ class OwnPace:
             )
 
     def begin_update(self) -> None:
-        """Its first batch is about to be drawn."""
+        """An update's first batch is about to be drawn."""
         self._schedulers.begin_update()
         self._index, self.updated = self._run.data.index, False
 
     def end_update(self) -> None:
-        """Its last step is counted."""
+        """Update the schedulers and the batches per step, once an update's last step is counted."""
         data = self._run.data
         if 0 <= self._index < data.index:  # a trainer draws several batches in a step
             self._draws = max(1, (data.index - self._index) // self._schedule.accumulate)
@@ -164,7 +164,7 @@ class Schedulers:
         return bool(self.calls)
 
     def begin_update(self) -> None:
-        """Code between updates, such as that between epochs, runs in every group."""
+        """Note the schedulers' positions now: code between updates runs in every group."""
         self._positions = {name: _position(one) for name, one in self._schedulers.items()}
 
     def trained(self) -> None:

@@ -33,7 +33,7 @@ class Poller:
         self._error: Exception | None = None
 
     def start(self) -> None:
-        """Until now the other groups' polls have waited for this one."""
+        """Start answering polls.  Until now the other groups have waited for this one."""
         self._thread = in_background(self._run, self._exchanger.connection.close)
 
     def claim(self, stops: Callable[[], bool]) -> Record | bool:

@@ -37,9 +37,7 @@ Tensors = Mapping[str, torch.Tensor]
 class Donor:
     """Answers the requests of joining groups, from the state server's threads.
 
-    Args:
-        untrained: returns the parameters that have no outer state, such as frozen ones; None while
-            they are not available.
+    ``untrained`` returns the parameters without outer state (frozen ones), or None if unavailable.
     """
 
     def __init__(self, exchanger: Exchanger, untrained: Callable[[], Tensors | None]) -> None:

@@ -89,7 +89,7 @@ class Effort:
         return cls(group, *steps, one.weight, one.busy_s, one.waited_s, int(late))
 
     def plus(self, other: Effort) -> Effort:
-        """The sum of two of one group."""
+        """The sum of this effort and another of the same group."""
         return Effort(self.group, *map(add, astuple(self)[1:], astuple(other)[1:]))
 
 
