@@ -90,7 +90,7 @@ class Layouts:
     def __init__(self, models: Iterable[torch.nn.Module]) -> None:
         self.modules = modules_of(models)
         self.orders: list[list[int] | None] = []
-        """Of each module, once its layout is known; empty: of none."""
+        """Each module's order, or None until it is known; empty if none is."""
         self._unsettled: dict[int, DistributedDataParallel] | None = None
         self._skipping = False
 

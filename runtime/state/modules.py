@@ -76,7 +76,7 @@ class Modules:
         self.initial_shapes = {
             name: tuple(buffer.shape) for name, buffer in buffers_of(model.named_modules())
         }
-        """Of the buffers as the script made them; training may resize, add and remove some."""
+        """The buffers' shapes after the set-up; training may resize, add and remove some."""
 
     def changed(self) -> bool:
         """Whether a module, buffer or parameter was added, replaced or removed since the last call.

@@ -138,7 +138,7 @@ class Pipeline(ModelPart):
         files = None if weights is None else Weights(weights, model, self.partition)
         self._place(init_fn, files, options, move=device is not None)
         self.gradient_norm: float | Tensor = 0.0
-        """Of the blocks in the newest step(), measured for CheckFree only; a tensor on a GPU."""
+        """The blocks' gradient norm in the newest step(), for CheckFree only; a tensor on a GPU."""
         self.batch_check = BatchCheck(self.stages)
         self._labels = torch.ones(())  # that the batch has in all replicas
         orders = [list(range(self.stages)), swapped_order(self.stages)][: 1 + swap]

@@ -11,7 +11,7 @@ import torch
 from ftrain.runtime.state.data.sampling import Order, Stretch
 
 Turn = tuple[int | None, int]
-"""Of one draw: where this group's samples begin among those of all groups, or None if it has none;
+"""One draw: where this group's samples begin among those of all groups, or None if it has none;
 and how many all groups have."""
 
 

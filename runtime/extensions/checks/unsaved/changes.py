@@ -36,7 +36,7 @@ class ChangeWatch:
         if self._first[0].holds & Holds.UNREAD:
             self._first.append(self._walkers[1].of(value))
         self.sample = _joined(self._first[0])
-        """Of the newest value; it may be on a GPU."""
+        """A sample of the newest value; it may be on a GPU."""
         self.first_digest = sample_digest(self.sample)
         self._pending: Reading | None = None
 
