@@ -50,14 +50,18 @@ def _flags(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
 
 
 def _subcommands(parsers: dict[str, argparse.ArgumentParser]) -> list[tuple[str, str]]:
-    """The flags that all subcommands share, then each subcommand with its own."""
-    flags = [_flags(parser) for parser in parsers.values()]
-    shared = [row for row in flags[0] if all(row in own for own in flags)]
-    rows = [(flag, f"{text} (every subcommand)") for flag, text in shared]
-    for (name, parser), own in zip(parsers.items(), flags, strict=True):
+    """The flags that several subcommands share, then each subcommand with its own."""
+    flags = {name: _flags(parser) for name, parser in parsers.items()}
+    users = {row: [n for n in flags if row in flags[n]] for own in flags.values() for row in own}
+    shared = {row: names for row, names in users.items() if len(names) > 1}
+    rows = []
+    for (flag, text), names in shared.items():
+        where = "every subcommand" if names == list(parsers) else f"`{'`, `'.join(names)}`"
+        rows.append((flag, f"{text} ({where})"))
+    for name, parser in parsers.items():
         operands = " ".join(str(a.metavar) for a in parser._actions if not a.option_strings)
         rows.append((f"**`{name} {operands}`**", _cell(str(parser.description).rstrip("."))))
-        rows += [row for row in own if row not in shared]
+        rows += [row for row in flags[name] if row not in shared]
     return rows
 
 
