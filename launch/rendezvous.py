@@ -43,9 +43,9 @@ class FtrainRendezvous(RendezvousHandler):
     """
 
     def __init__(
-        self, shared_store: Store, run_id: str, nodes: int, host: str, join_timeout_s: float
+        self, meeting: Store, run_id: str, nodes: int, host: str, join_timeout_s: float
     ) -> None:
-        self._rendezvous_store = PrefixStore(f"ftrain/{run_id}", shared_store)
+        self._rendezvous_store = PrefixStore(f"ftrain/{run_id}", meeting)
         self._run_id = run_id
         self._nodes = nodes
         self._host = host

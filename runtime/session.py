@@ -8,7 +8,6 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any, NoReturn, Self
 
 import torch
@@ -33,7 +32,6 @@ from ftrain.runtime.extensions.experiment.program import PROGRAM
 from ftrain.runtime.extensions.fast_restart.in_place.rank import installed
 from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
 from ftrain.runtime.extensions.pipeline.stage import find_stage
-from ftrain.runtime.extensions.replicas.choice import open_strategy
 from ftrain.runtime.extensions.replicas.identity import assign_data, group_of
 from ftrain.runtime.extensions.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
@@ -175,10 +173,10 @@ class Session:
         self._run, training.owner = run, Experiment(run, environment, directory, call)
         PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
-        strategy = partial(open_strategy, replicas=replicas)
-        self._lifecycle = StepLifecycle(environment, run, batch, strategy, scaler, installed())
+        self._lifecycle = StepLifecycle(environment, run, batch, replicas, scaler, installed())
+        self._accumulate = accumulate
         self._batches = StepBatches(self._lifecycle, passes) if passes else None
-        self._accumulate, self._iterating = accumulate, False  # True while steps() is running
+        self._iterating = False  # steps() is running
         self._epochs: EpochLoop | None = None  # while epochs() is running
         self._at_end_step: object = None  # _fingerprint() then
         _current = weakref.ref(self._lifecycle)

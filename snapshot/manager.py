@@ -253,7 +253,7 @@ class Manager:
             self._secret,
             every_s=self._setup.scrub_every_s,
             address_of=self._gossip.address_of,
-            on_repaired=lambda text: self._link.post(Notice("repair", text, self._about_node)),
+            on_mended=lambda text: self._link.post(Notice("repair", text, self._about_node)),
             on_trouble=self._trouble,
         )
 

@@ -23,15 +23,15 @@ _PAUSE_S = 0.02
 
 
 class PeerListener:
-    """Accepts peers until it is closed; ``timeout_s`` is their idle timeout.
+    """Accepts peers until it is closed; ``patience_s`` is their idle timeout.
 
     ``serve`` answers one peer until it raises FtrainError or OSError.
     """
 
     def __init__(
-        self, access: Access, serve: Callable[[BlockingChannel], None], timeout_s: float
+        self, access: Access, serve: Callable[[BlockingChannel], None], patience_s: float
     ) -> None:
-        self._access, self._serve, self._timeout_s = access, serve, timeout_s
+        self._access, self._serve, self._timeout_s = access, serve, patience_s
         self._listener = listen_tcp(format_address(access.bind, 0))
         self.address = access.address(self._listener.getsockname()[1])
         self._lock = threading.Lock()  # of everything below

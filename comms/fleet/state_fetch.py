@@ -55,9 +55,9 @@ class Fetcher:
     message for everything that had to be got elsewhere.
     """
 
-    def __init__(self, access: Access, timeout_s: float) -> None:
+    def __init__(self, access: Access, patience_s: float) -> None:
         self._access = access
-        self._timeout_s = timeout_s
+        self._timeout_s = patience_s
         self._lock = threading.Lock()  # of what follows
         self.received: dict[int, int] = {}
         self.faults: list[str] = []

@@ -24,14 +24,14 @@ Find = Callable[[str], Snapshot | StateAnswer | None]
 class StateServer:
     """Serves snapshots until it is closed; closes itself as a context manager.
 
-    Many threads call ``find``.  ``timeout_s`` is a connection's idle timeout.
+    Many threads call ``find``.  ``patience_s`` is a connection's idle timeout.
     """
 
-    def __init__(self, access: Access, find: Find, timeout_s: float) -> None:
+    def __init__(self, access: Access, find: Find, patience_s: float) -> None:
         self._find = find
         self._lock = threading.Lock()
         self._sent_bytes = 0
-        self._listener = PeerListener(access, self._serve, timeout_s)
+        self._listener = PeerListener(access, self._serve, patience_s)
         self.address = self._listener.address
 
     @property

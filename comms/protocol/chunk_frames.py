@@ -69,6 +69,11 @@ class Head(NamedTuple):
     value: int = 0  # checksum of the chunk, or a control frame's value
     nbytes: int = 0
 
+    @property
+    def word(self) -> FrameKind:
+        """``kind``, under its released name."""
+        return self.kind
+
 
 class HeadSender:
     """Seals the headers of one direction."""

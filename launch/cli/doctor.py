@@ -45,7 +45,7 @@ class Finding:
 
     state: str  # ok | note | missing
     subject: str
-    message: str
+    words: str
 
 
 def show_doctor(script: str | None = None) -> int:
@@ -60,7 +60,7 @@ def show_doctor(script: str | None = None) -> int:
         findings += _script_findings(path)
     width = max(len(finding.subject) for finding in findings)
     for finding in findings:
-        print(f"{finding.state:<8}{finding.subject:<{width}}  {finding.message}")
+        print(f"{finding.state:<8}{finding.subject:<{width}}  {finding.words}")
     print("\nResumption is bit-exact, except where a script")
     for reason in NEVER_EXACT:
         print(f"  - {reason}")

@@ -132,11 +132,9 @@ class Candidate(ElectionCandidate):
         write_leader(self._job.leader_file, leader)
 
 
-async def coordinate(
-    job: FleetJob, listener: socket.socket, address: str, heartbeat_fd: int
-) -> None:
+async def coordinate(job: FleetJob, listener: socket.socket, address: str, pulse_fd: int) -> None:
     """Serve until the supervisor says that it is over."""
-    answer_heartbeats(heartbeat_fd)
+    answer_heartbeats(pulse_fd)
     files = FileQueue("ftrain-events")
     events = EventLog(Path(job.directory, EVENTS_FILE), _EVENTS_BYTES_MAX, queue=files)
     run = Run(job.run_id, str(Path(job.directory).parent))

@@ -46,7 +46,7 @@ class Choice:
 
     plan: RestorePlan
     remarks: tuple[str, ...] = ()  # durable versions that are of no use
-    notice: str = ""  # why versions are trusted again, once
+    news: str = ""  # why versions are trusted again, once
 
 
 @dataclass(slots=True)
@@ -149,7 +149,7 @@ class BadVersions:
             )
             choice = self._choose(memory, durable, recovery)
         notice, self._notice = self._notice, ""
-        return replace(choice, plan=replace(choice.plan, trusted=self.trusted), notice=notice)
+        return replace(choice, plan=replace(choice.plan, trusted=self.trusted), news=notice)
 
     def plan_without(
         self, memory: Memory, durable: Iterable[DurableVersion], versions: Collection[VersionId]

@@ -113,7 +113,7 @@ class RestorePolicy:
             return RestoreDecision(plan, error=error)
         if form.restarts:  # a rebuild at the start of a launch belongs to no incident
             self.rebuilds.add(form.epoch, plan)
-        warnings = tuple(filter(None, (choice.notice, plan.lost, rebuild_warning(plan))))
+        warnings = tuple(filter(None, (choice.news, plan.lost, rebuild_warning(plan))))
         unusable = (*problems, *choice.remarks)
         if (
             plan.level == RestoreLevel.FRESH and unusable
@@ -134,7 +134,7 @@ class RestorePolicy:
         """What the nodes write before a stop or a resize, and the warnings to announce."""
         handover, choice = plan_handover(request, usable, self.bad_versions, self._config)
         incomplete = incomplete_warning(choice.plan) if handover.lost_stages else ""
-        return handover, tuple(filter(None, (choice.notice, choice.plan.lost, incomplete)))
+        return handover, tuple(filter(None, (choice.news, choice.plan.lost, incomplete)))
 
     def should_report_unusable(self, decision: RestoreDecision) -> bool:
         """Whether a checkpoint is restored and the list of unusable ones is new to the user."""

@@ -1,4 +1,4 @@
-"""Imports the features that every Session has.  Each registers its own observer."""
+"""Imports the features that every Session has.  Each registers its observer or its strategy."""
 
 # ruff: noqa: F401
 import ftrain.runtime.extensions.checks.kept_by_name
@@ -16,6 +16,7 @@ import ftrain.runtime.extensions.numerics.overflows
 import ftrain.runtime.extensions.numerics.spikes
 import ftrain.runtime.extensions.own_checkpoints.adoption
 import ftrain.runtime.extensions.pipeline.observer
+import ftrain.runtime.extensions.replicas.choice
 import ftrain.runtime.extensions.trackers.observer
 import ftrain.runtime.step.observers.budget
 import ftrain.runtime.step.observers.faults

@@ -53,7 +53,7 @@ from ftrain.runtime.step.observers.base import Events, standard_observers
 from ftrain.runtime.step.protocol.boundaries import Boundaries
 from ftrain.runtime.step.rollback.parking import Rollback
 from ftrain.runtime.step.rollback.replacement import RankReplacement
-from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested, StrategyContext
+from ftrain.runtime.step.strategy import StopRequested, StrategyContext, strategy_for
 from ftrain.runtime.step.unregistered import UnregisteredOptimizers
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
@@ -83,7 +83,7 @@ class StepLifecycle:
         environment: RankEnvironment,
         run: RunState,
         batch: Batch,
-        open_strategy: Callable[[StrategyContext, RankEnvironment], ReplicaStrategy],
+        replicas: str | None,
         scaler: Any,
         in_place: RankReplacement | None = None,
     ) -> None:
@@ -102,7 +102,7 @@ class StepLifecycle:
         self.bookkeeping: list[Stall] | None = None
         self.hooks_ns = 0  # CPU time of ftrain's work outside the step boundaries, in all
         self._warned: set[str] = set()
-        self._batch_settings, self._open_strategy = batch, open_strategy
+        self._batch_settings, self._replicas = batch, replicas
         self.rollback: Rollback = Rollback(self, in_place)
         self._open(self.rollback.replacement.first_environment(environment), first=True)
         self._hooks = self._install_hooks(scaler)
@@ -177,7 +177,7 @@ class StepLifecycle:
             note,
             self._before_writing,
         )
-        self.strategy = self._open_strategy(context, environment)
+        self.strategy = strategy_for(context, environment, self._replicas)
         self.generation.open(lambda: self.in_phase(Phase.SAVING))
         self._generation_open = True
         self._restore(first)

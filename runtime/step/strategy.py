@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.batch import Batch, BatchPolicy
 
@@ -142,3 +143,17 @@ class ReplicaStrategy:
 
     def close(self) -> None:
         """Leave the fleet.  May be called more than once."""
+
+
+# The extension that implements the subclasses adds the function that chooses one.
+factories: list[Callable[[StrategyContext, RankEnvironment, str | None], ReplicaStrategy]] = []
+
+
+def strategy_for(
+    context: StrategyContext, environment: RankEnvironment, replicas: str | None
+) -> ReplicaStrategy:
+    """The strategy of a new generation; ``replicas`` is the Session's argument."""
+    if factories:
+        return factories[-1](context, environment, replicas)
+    assert replicas is None, "import ftrain.runtime.session first, which loads the extensions"
+    return ReplicaStrategy(context)

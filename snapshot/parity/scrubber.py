@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 class Scrubber:
     """Scrubs this node's images (in ``chunks``) and parity every ``every_s``; 0: never.
 
-    ``address_of`` says where another node's manager listens.  ``on_repaired`` and ``on_trouble``
+    ``address_of`` says where another node's manager listens.  ``on_mended`` and ``on_trouble``
     get messages for the user about damage that was repaired, and damage that remains.
     """
 
@@ -49,7 +49,7 @@ class Scrubber:
         *,
         every_s: float,
         address_of: Callable[[int], str],
-        on_repaired: Callable[[str], None],
+        on_mended: Callable[[str], None],
         on_trouble: Callable[[str], None],
     ) -> None:
         self._slots = slots
@@ -57,7 +57,7 @@ class Scrubber:
         self._connections = Connections(chunks.network or Network(identity, secret), address_of)
         self._identity, self._secret = identity, secret
         self._every_s = every_s
-        self._on_repaired = on_repaired
+        self._on_repaired = on_mended
         self._on_trouble = on_trouble
         self._told = ""
         self._thread = ThreadPoolExecutor(1, "ftrain-scrub", run_in_background)

@@ -227,4 +227,5 @@ def test_a_lifecycle_has_its_released_attributes(tmp_path, monkeypatch):
     with ftrain.Session(model=model, optimizer=torch.optim.SGD(model.parameters())) as session:
         lifecycle = session._lifecycle
         assert lifecycle.keeper is lifecycle.generation.backend
+        assert lifecycle.rollback.in_loop is lifecycle.rollback.position_read is False
         assert lifecycle.records is lifecycle.generation.records

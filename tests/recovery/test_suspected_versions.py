@@ -48,7 +48,7 @@ def test_all_that_came_of_a_suspected_version_is_passed_over() -> None:
     assert not went_bad(bad, 2, plan, 24)  # another rank of it, heard later
     choice = choose(bad, [VersionId(2, 23), VersionId(1, 22)], [(2, 23), *files])
     assert version(choice) == ("durable", 20)
-    assert not choice.notice
+    assert not choice.news
     assert not choice.plan.trusted
     assert not choice.remarks  # there is nothing wrong with the file
     assert "checkpoint step 22 of generation 1 is suspected" in choice.plan.reason
@@ -66,8 +66,8 @@ def test_a_loss_that_is_bad_at_the_same_step_again_is_the_scripts_own() -> None:
     after = choose(bad, [VersionId(3, 25)], [(1, 20)])
     assert version(after) == ("memory", 25)
     assert after.plan.trusted
-    assert "at step 26 again" in after.notice
-    assert not choose(bad, [VersionId(3, 25)], []).notice  # said once
+    assert "at step 26 again" in after.news
+    assert not choose(bad, [VersionId(3, 25)], []).news  # said once
     assert not went_bad(bad, 4, after.plan, 30)
     assert version(choose(bad, [VersionId(4, 29)], [])) == ("memory", 29)
 
@@ -78,7 +78,7 @@ def test_where_there_is_nothing_older_training_does_not_begin_anew() -> None:
     choice = choose(bad, [VersionId(2, 25), VersionId(2, 24)], [])
     assert version(choice) == ("memory", 25)
     assert choice.plan.trusted
-    assert "no older snapshot or checkpoint is left" in choice.notice
+    assert "no older snapshot or checkpoint is left" in choice.news
 
 
 def test_only_so_many_versions_in_a_row_are_suspected() -> None:

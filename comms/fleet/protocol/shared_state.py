@@ -63,7 +63,7 @@ class TensorEntry:
 
 
 Content = tuple[TensorEntry, ...]
-"""The digests of all tensors, in the order of their keys."""
+"""The entries of all tensors, in the order of their keys."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from ftrain.runtime.extensions.replicas.diloco.round_log import RoundLog
 from ftrain.runtime.extensions.replicas.diloco.strategy import DilocoStrategy
 from ftrain.runtime.extensions.replicas.place import fleet_place
 from ftrain.runtime.extensions.replicas.sync import SyncStrategy
-from ftrain.runtime.step.strategy import ReplicaStrategy, StrategyContext
+from ftrain.runtime.step.strategy import ReplicaStrategy, StrategyContext, factories
 
 
 def open_strategy(
@@ -21,3 +21,6 @@ def open_strategy(
         log = RoundLog(environment.run_dir, environment.config.events.bytes_max)
         return DilocoStrategy(context, place, environment.config.diloco, log)
     return SyncStrategy(context, place)
+
+
+factories.append(open_strategy)

@@ -37,7 +37,7 @@ class FleetPlace:
     connections: int = 1  # to the next member on another host
     congestion: str = ""  # control of these; "": the system's
     join_timeout_s: float = 600.0
-    waits_for_groups: bool = True  # it waits for as long as other groups are missing
+    patient: bool = True  # it waits for as long as other groups are missing
     telemetry_fd: int = -1  # the page that gets the traffic counters
     size_setting: str = ""  # that lets the groups differ in size, if this one has it
 
@@ -125,7 +125,7 @@ class FleetConnection:
 
     def _wait_for_view(self, note: Callable[[str], None]) -> None:
         timeout_s = self.place.join_timeout_s
-        if self.place.waits_for_groups:
+        if self.place.patient:
             try:
                 self.fleet.wait_for_view(min(_QUIET_S, timeout_s))
                 return
@@ -138,7 +138,7 @@ class FleetConnection:
                 self.fleet.wait_for_view(timeout_s)
                 return
             except TimeoutError:
-                if self.fleet.absent_s >= timeout_s or not self.place.waits_for_groups:
+                if self.fleet.absent_s >= timeout_s or not self.place.patient:
                     raise
 
     def _publish_traffic(self, sent: int, received: int) -> None:

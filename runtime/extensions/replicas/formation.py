@@ -59,6 +59,8 @@ class Formation:
         except RuntimeError as error:
             raise PeerLostError(f"the store of this replica group: {_first(error)}") from None
 
+    first_word = first_value  # its released name
+
     def count(self, key: str, add: int = 0) -> int:
         """Add to a counter of the group's ranks, and return it."""
         if self._store is None:

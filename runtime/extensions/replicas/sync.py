@@ -71,7 +71,7 @@ class SyncStrategy(ReplicaStrategy):
         self._last_groups = tuple(saved.get("members", ()))
         self._load_own_end(saved)
         if run.finished:
-            place = replace(place, join_timeout_s=_LAST_JOIN_S, waits_for_groups=False)
+            place = replace(place, join_timeout_s=_LAST_JOIN_S, patient=False)
         member = fleet_member(
             place,
             run.training.optimizers,

@@ -47,9 +47,9 @@ class Peers:
         self._set(f"{save}/{report.rank}", msgspec.msgpack.encode(report))
         self._add(f"{save}/count", 1)
 
-    def gather(self, save: int, timeout_s: float) -> list[Report]:
-        """What all ranks said; raises PeerLostError after ``timeout_s``."""
-        self._await(f"{save}/count", self.world_size, timeout_s)
+    def gather(self, save: int, patience_s: float) -> list[Report]:
+        """What all ranks said; raises PeerLostError after ``patience_s``."""
+        self._await(f"{save}/count", self.world_size, patience_s)
         reports = []
         for rank in range(self.world_size):
             content = self._get(f"{save}/{rank}")
@@ -63,9 +63,9 @@ class Peers:
         self._set(f"{save}/problem", problem.encode(errors="replace"))
         self._add(f"{save}/done", 1)
 
-    def announced(self, save: int, timeout_s: float) -> str:
+    def announced(self, save: int, patience_s: float) -> str:
         """What rank 0 says of the save: "" if all is well; raises PeerLostError."""
-        self._await(f"{save}/done", 1, timeout_s)
+        self._await(f"{save}/done", 1, patience_s)
         return self._get(f"{save}/problem").decode()
 
     def exchange(self, words: str) -> list[str]:
@@ -86,13 +86,13 @@ class Peers:
         self._await(f"{key}/done", 1, _EXCHANGE_S)
         return msgspec.msgpack.decode(self._get(f"{key}/all"), type=list[str])
 
-    def _await(self, key: str, count: int, timeout_s: float) -> None:
+    def _await(self, key: str, count: int, patience_s: float) -> None:
         began, (least_s, most_s) = time.monotonic(), _LOOK_EVERY_S
         while (found := self._add(key, 0)) < count:
             waited_s = time.monotonic() - began
-            if waited_s > timeout_s:
+            if waited_s > patience_s:
                 raise PeerLostError(
-                    f"only {found} of {count} ranks answered within {timeout_s:g} s"
+                    f"only {found} of {count} ranks answered within {patience_s:g} s"
                 )
             pause_s = min(most_s, max(least_s, waited_s / 10))
             time.sleep(pause_s)  # a store tells nobody; waiting in it would keep others out

@@ -14,7 +14,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.environment import RankEnvironment
@@ -50,7 +50,16 @@ class Rollback:
         self._in_place, self._held = in_place is not None, HeldValue(None)
         self.obstacles = Obstacles(lifecycle, can_regroup=self._in_place)
         self.replacement = Replacement(lifecycle, self.obstacles, in_place)
-        self.obstacle, self.vetoes = self.obstacles.find, self.obstacles.vetoes
+        self.obstacle, self.known_obstacle = self.obstacles.find, self.obstacles.known
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            """Find the released members that are now those of its two parts."""
+            for part in map(vars(self).get, ("obstacles", "replacement")):
+                if name[0] != "_" and hasattr(part, name):
+                    return getattr(part, name)
+            raise AttributeError(f"Rollback has no attribute {name!r}")
 
     @property
     def pending(self) -> bool:

@@ -173,7 +173,7 @@ class DilocoStrategy(ReplicaStrategy):
     def _connect(self, own: Trainer) -> DilocoLink:
         place, config = self._place, self._config
         if self._synced:
-            place = replace(place, join_timeout_s=_LAST_JOIN_S, waits_for_groups=False)
+            place = replace(place, join_timeout_s=_LAST_JOIN_S, patient=False)
         if config.mixed:
             setting = f"diloco.{'own_pace' if config.own_pace else 'mixed_sizes'} (here true)"
             place = replace(place, ranks=1, store="", size_setting=setting)
