@@ -1,5 +1,6 @@
-"""The build is configured in pyproject.toml. This only repairs a checkout without links."""
+"""The build is configured in pyproject.toml. This only prepares the checkout for it."""
 
+import shutil
 from pathlib import Path
 
 from setuptools import setup
@@ -10,5 +11,8 @@ for path in (Path(__file__).parent / "ftrain").iterdir():
     if path.is_file() and path.read_bytes() == target.encode():
         path.unlink()
         path.symlink_to(target)
+
+# setuptools would install an earlier build's files too, which would hide modules that have moved.
+shutil.rmtree(Path(__file__).parent / "build/lib/ftrain", ignore_errors=True)
 
 setup()

@@ -122,6 +122,16 @@ def test_wheel_and_zip_install_the_same_files(clean_python: Path, zip_python: Pa
     assert {path for path in installed if path.suffix == ".py"} == source_files() | examples
 
 
+@pytest.mark.slow
+def test_an_earlier_build_leaves_no_module_in_the_install(source, tmp_path):
+    stale = source / "build/lib/ftrain/runtime/lifecycle.py"
+    stale.parent.mkdir(parents=True)
+    stale.touch()
+    installed = installed_files(install(source, tmp_path))
+    assert Path("runtime/step/lifecycle.py") in installed
+    assert Path("runtime/lifecycle.py") not in installed
+
+
 @pytest.mark.end_to_end
 def test_the_readmes_demo_trains_through_its_sigkill(zip_python: Path, tmp_path: Path) -> None:
     """From a fresh install, with a cold start and the default settings."""
