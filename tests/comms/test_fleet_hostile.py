@@ -31,7 +31,7 @@ from hostile_frames import (
     wrong_joins,
 )
 from test_fleet import agree, last_members
-from test_mates import group
+from test_group_peers import group
 
 from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.collectives import shared_lane

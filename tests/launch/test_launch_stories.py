@@ -94,6 +94,7 @@ def test_status_and_inject_on_a_running_job(
         assert f"pid {rank['pid']}" in capsys.readouterr().out
         (tmp_path / "go-on").touch()
         wait_for(lambda: "died: SIGKILL. Restarted" in launch.shown)
+        wait_for(lambda: launch.events("incident"))  # it is written in the background
         launch.popen.kill()
         assert launch.gone_after(10.0)
     assert main(["status", run]) == 1
