@@ -76,7 +76,8 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
     assert drained.wait() == 75
     wait_for(lambda: sizes(tmp_path)[-1] == (3, 2))
     start = len(sizes(tmp_path)) - 1
-    wait_for(lambda: steps_at(tmp_path, 2, start) > INTERVAL, 150)
+    # The bound on parity's lag begins only once a generation's first snapshot is committed.
+    wait_for(lambda: steps_at(tmp_path, 2, start) > 2 * INTERVAL, 150)
     lost.popen.kill()
     (tmp_path / "slow").unlink()
     assert first.wait() == 0, first.shown
