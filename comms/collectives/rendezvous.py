@@ -408,12 +408,12 @@ class RingRendezvous:
             if sock.family != socket.AF_UNIX:
                 tune(sock)
             head = HeadReceiver(agreement.receive_key).open(header)
-            if head.kind is FrameKind.PROBE:
+            if head.word is FrameKind.PROBE:
                 with sock:
                     take_probe(sock, min(head.value, _PROBE_BYTES_MAX), _PROBE_S_MAX)
                 return
             shared = head.phase == _SHARED
-            if head.kind is not FrameKind.JOIN or len(fds) != shared or not _sealed(fds):
+            if head.word is not FrameKind.JOIN or len(fds) != shared or not _sealed(fds):
                 raise RemoteProtocolError("a connection must begin with JOIN")
             peer = agreement.peer
             with self._changed:

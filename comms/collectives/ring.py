@@ -343,17 +343,17 @@ class Ring:
     def _take(self, lane: InLane, head: Head) -> bool:
         """Handle one frame; False when nothing follows on this lane."""
         self.moved += 1
-        if head.kind is _CHUNK:
+        if head.word is _CHUNK:
             self._take_chunk(lane, head)
             return True
-        if head.kind is FrameKind.LEAVE:
+        if head.word is FrameKind.LEAVE:
             self._raise_if_undone(lane, "it left in the middle of a collective")
             lane.close()
             return False
-        if head.kind is FrameKind.HALT:
+        if head.word is FrameKind.HALT:
             raise self._unequal()
-        if head.kind not in (FrameKind.BEGUN, FrameKind.DONE):
-            raise RemoteProtocolError(f"{head.kind.name} came in the middle of a ring's life")
+        if head.word not in (FrameKind.BEGUN, FrameKind.DONE):
+            raise RemoteProtocolError(f"{head.word.name} came in the middle of a ring's life")
         self._hear(head)
         self._start()
         self._speak(head.op)
@@ -363,7 +363,7 @@ class Ring:
         with self._lock:
             if max(len(self._begun), len(self._done)) > _AHEAD_MAX:
                 raise RemoteProtocolError(f"words came about more than {_AHEAD_MAX} parts ahead")
-            if head.kind is FrameKind.BEGUN:
+            if head.word is FrameKind.BEGUN:
                 begun = self._barriers(head.op, head.part)
                 begun.digest = head.value
                 barrier = begun.barrier

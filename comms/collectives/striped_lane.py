@@ -137,7 +137,7 @@ class StripedOut:
 
     def say(self, head: Head) -> None:
         """See :class:`~ftrain.comms.collectives.lanes.OutLane`."""
-        urgency = _CONTROL_LAST if head.kind is FrameKind.LEAVE else _CONTROL_FIRST
+        urgency = _CONTROL_LAST if head.word is FrameKind.LEAVE else _CONTROL_FIRST
         self._put(urgency, head, None, None)
 
     def room(self) -> memoryview:

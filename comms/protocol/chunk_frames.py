@@ -60,7 +60,7 @@ _CHUNK = FrameKind.CHUNK
 class Head(NamedTuple):
     """A frame's header."""
 
-    kind: FrameKind
+    word: FrameKind  # the frame's kind, under its released name
     op: OpId = _NONE
     part: int = 0
     number: int = 0  # index of the chunk, or ranks
@@ -68,11 +68,6 @@ class Head(NamedTuple):
     segment: int = 0
     value: int = 0  # checksum of the chunk, or a control frame's value
     nbytes: int = 0
-
-    @property
-    def word(self) -> FrameKind:
-        """``kind``, under its released name."""
-        return self.kind
 
 
 class HeadSender:
@@ -87,7 +82,7 @@ class HeadSender:
         try:
             packed = _HEAD.pack(
                 head.nbytes,
-                head.kind,
+                head.word,
                 head.phase,
                 head.segment,
                 head.op.tag,

@@ -56,7 +56,7 @@ class PieceSender:
         try:
             packed = _HEAD.pack(
                 head.nbytes,
-                head.kind,
+                head.word,
                 head.phase,
                 head.segment,
                 head.op.tag,

@@ -349,7 +349,7 @@ def other_value(rng: random.Random, head: Head) -> Head:
 
 
 def other_meaning(rng: random.Random, head: Head) -> Head:
-    return head._replace(kind=FrameKind.BEGUN, value=rng.randrange(1, 2**64), number=1, nbytes=0)
+    return head._replace(word=FrameKind.BEGUN, value=rng.randrange(1, 2**64), number=1, nbytes=0)
 
 
 def gives_up(rng: random.Random, head: Head) -> Head:
@@ -376,7 +376,7 @@ class Garbler:
         self._seal = HeadSender.seal
 
     def __call__(self, sender: HeadSender, head: Head) -> bytes:
-        if not self.armed or head.kind is not FrameKind.CHUNK or self.rng.random() < 0.5:
+        if not self.armed or head.word is not FrameKind.CHUNK or self.rng.random() < 0.5:
             return self._seal(sender, head)
         if self.change is not None:
             return self._seal(sender, self.change(self.rng, head))

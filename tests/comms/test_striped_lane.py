@@ -185,7 +185,7 @@ def test_a_piece_comes_as_it_was_sent_or_not_at_all() -> None:
     receiver.open(again)
     with pytest.raises(RemoteProtocolError, match="tag"):
         receiver.open(again)
-    for bad in (PieceHead(head, 1, 0, 900, 101), PieceHead(head._replace(kind=9), 1, 0, 0, 1000)):  # type: ignore[arg-type]
+    for bad in (PieceHead(head, 1, 0, 900, 101), PieceHead(head._replace(word=9), 1, 0, 0, 1000)):  # type: ignore[arg-type]
         with pytest.raises(RemoteProtocolError):
             PieceReceiver(b"k").open(PieceSender(b"k").seal(bad))
     rng = random.Random(1)

@@ -228,4 +228,6 @@ def test_a_lifecycle_has_its_released_attributes(tmp_path, monkeypatch):
         lifecycle = session._lifecycle
         assert lifecycle.keeper is lifecycle.generation.backend
         assert lifecycle.rollback.in_loop is lifecycle.rollback.position_read is False
+        lifecycle.rollback.position_read = True
+        assert lifecycle.rollback.replacement.position_read
         assert lifecycle.records is lifecycle.generation.records

@@ -14,7 +14,8 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Protocol
+from operator import attrgetter
+from typing import Any, Protocol
 
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.environment import RankEnvironment
@@ -41,6 +42,16 @@ class RollbackControl(ObservedSteps, Protocol):
     def start(self) -> None: ...
 
 
+def _members(part: str, names: str) -> Iterator[property]:
+    """Properties that read and assign these members of the attribute ``part``."""
+    for name in names.split():
+
+        def assign(owner: object, value: object, name: str = name) -> None:
+            setattr(getattr(owner, part), name, value)
+
+        yield property(attrgetter(f"{part}.{name}"), assign)
+
+
 class Rollback:
     """A rank's part in a rollback in place.  ``obstacle()`` decides whether it can take part."""
 
@@ -50,16 +61,16 @@ class Rollback:
         self._in_place, self._held = in_place is not None, HeldValue(None)
         self.obstacles = Obstacles(lifecycle, can_regroup=self._in_place)
         self.replacement = Replacement(lifecycle, self.obstacles, in_place)
-        self.obstacle, self.known_obstacle = self.obstacles.find, self.obstacles.known
 
-    if not TYPE_CHECKING:
+    # Released members, which now belong to the two parts.
+    vetoes, in_loop, warming_up = _members("obstacles", "vetoes in_loop warming_up")
+    step_ended, known_obstacle = _members("obstacles", "step_ended known")
+    position_read, before_step, join = _members("replacement", "position_read before_step join")
+    first_environment, restoring = _members("replacement", "first_environment restoring")
 
-        def __getattr__(self, name: str) -> Any:
-            """Find the released members that are now those of its two parts."""
-            for part in map(vars(self).get, ("obstacles", "replacement")):
-                if name[0] != "_" and hasattr(part, name):
-                    return getattr(part, name)
-            raise AttributeError(f"Rollback has no attribute {name!r}")
+    def obstacle(self, *, regroup: bool = False) -> str:
+        """Why a rollback in this process would not be exact, or ""; see :meth:`Obstacles.find`."""
+        return self.obstacles.find(regroup=regroup)
 
     @property
     def pending(self) -> bool:
