@@ -58,13 +58,33 @@ class StepObserver:
 
     Events are called in the training thread.  An exception in one reaches the script, unless the
     observer's feature is optional and the error is its own: then only :meth:`close` follows.
+
+    A step leaves the CPU caches cold, so even a call that returns at once costs microseconds.  An
+    observer therefore mutes the events for which it has no use at present.
     """
 
     feature = SESSION
+    _muted: frozenset[str] = frozenset()
+    _events: Events | None = None
 
     def __init__(self, lifecycle: StepView) -> None:
         self._lifecycle, self._run = lifecycle, lifecycle.run
         self._generation, self._page = lifecycle.generation, lifecycle.generation.page
+
+    def _mute(self, *events: str) -> None:
+        """In the training thread: get none of these events from now on."""
+        self._set_muted(self._muted.union(events))
+
+    def _unmute(self, *events: str) -> None:
+        """In the training thread: undo :meth:`_mute`."""
+        self._set_muted(self._muted.difference(events))
+
+    def _set_muted(self, muted: frozenset[str]) -> None:
+        changed = muted ^ self._muted
+        self._muted = muted
+        if self._events is not None:
+            for event in changed:
+                self._events.update(event)
 
     def before_restore(self) -> None:
         """The generation is open, and the state is about to be restored."""
@@ -163,15 +183,27 @@ class Events:
 
     def __init__(self, observers: Sequence[StepObserver]) -> None:
         self._open = list(observers)
+        self._handlers: dict[str, list[tuple[StepObserver, Callable[..., Any]]]] = {}
         for event, default in vars(StepObserver).items():
             if callable(default) and not event.startswith(("_", "close")):
                 handling = (o for o in observers if getattr(type(o), event) is not default)
-                setattr(self, event, tuple(guarded(o.feature)(getattr(o, event)) for o in handling))
+                self._handlers[event] = [
+                    (one, guarded(one.feature)(getattr(one, event))) for one in handling
+                ]
+                self.update(event)
+        for one in observers:
+            one._events = self
+
+    def update(self, event: str) -> None:
+        """Pass ``event`` to the observers that have not muted it."""
+        calls = (call for one, call in self._handlers[event] if event not in one._muted)
+        setattr(self, event, tuple(calls))
 
     def close(self, *, only_failed: bool = False) -> None:
         """Close each observer once."""
         for one in [one for one in self._open if not (only_failed and is_on(one.feature))]:
             self._open.remove(one)
+            one._events = None
             with contained(one.feature):
                 one.close()
 
