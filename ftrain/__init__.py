@@ -67,7 +67,7 @@ __all__ = [
     "keep",
     "replica_group",
 ]
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 sys.meta_path.append(MovedModules())
 

@@ -6,6 +6,8 @@ Each folder of releases/ was made this way from the commit that names it. Never 
 newer code: a new release gets a new folder. Checkpoint files are copied byte for byte. In the other
 files, the working directory, the host's name and boot id, and the job's secret are replaced. Large
 files are then gzipped.
+
+A trainer's checkpoint names its output folder, so the jobs run in ``STORED_IN`` on every machine.
 """
 
 import gzip
@@ -17,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 JOB = Path(__file__).with_name("stored_job.py")
@@ -26,6 +29,7 @@ LAUNCH_OPTIONS = {
     "session": "--nproc-per-node 2",
     "kept": "--nproc-per-node 2",
     "attach": "--attach",
+    "unsaved": "--nproc-per-node 1",
     # On two nodes, so that each writes half of the replicated state.
     "frozen": "--local-nodes 2 --nproc-per-node 1",
     # Stopped while the average of one fragment is pending. Quantisation would amplify the
@@ -37,6 +41,7 @@ KILL = ("faults=kill_rank", "faults.at_step=5", "faults.rank=1")
 STOP_STEP = "20"
 WORKING_DIRECTORY = "WORKING_DIRECTORY"
 HOST = "example-host"
+STORED_IN = Path("/tmp/example-run")
 ONE_CPU_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "DS_ACCELERATOR": "cpu"}
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # how a fleet tells hosts apart
 WITH_PATHS = ("logs", "handoff-launch")  # left out, because they name the libraries' files
@@ -66,7 +71,7 @@ def store_undisturbed(kind, folder):
 
 
 def store_launch(kind, folder):
-    command = launch_command(kind, *(() if kind in ("diloco", "attach") else KILL))
+    command = launch_command(kind, *(() if kind in ("diloco", "attach", "unsaved") else KILL))
     with subprocess.Popen([*command, STOP_STEP], cwd=folder) as launch:
         while not (folder / "stop-me").exists():
             assert launch.poll() is None
@@ -83,6 +88,7 @@ def store_launch(kind, folder):
         str(folder): WORKING_DIRECTORY,
         sys.executable: "python",
         json.dumps(socket.gethostname()): json.dumps(HOST),
+        f'"{socket.gethostname()} pid:': f'"{HOST} pid:',  # the name of a pid namespace
     }
     replace_in_files(folder, replacements | {secret: "0" * len(secret) for secret in secrets})
 
@@ -103,10 +109,18 @@ def compress_large_files(folder):
             path.unlink()
 
 
+@contextmanager
+def working_directory():
+    STORED_IN.mkdir()
+    try:
+        yield STORED_IN
+    finally:
+        shutil.rmtree(STORED_IN)
+
+
 def main(target, kinds):
     for kind in kinds:
-        with tempfile.TemporaryDirectory() as name:
-            folder = Path(name).resolve()
+        with working_directory() as folder:
             shutil.copy(JOB, folder)
             if kind in LAUNCH_OPTIONS:
                 store_launch(kind, folder)

@@ -172,6 +172,31 @@ def with_kept(stop_step):
     dist.destroy_process_group()
 
 
+def with_unsaved(stop_step):
+    """A resume loses ``decay``, which only the checkpoint's inventory can show."""
+    import ftrain
+
+    model, optimizer, scheduler = parts = build()
+    offsets = values(1, 4, 3)
+    decay = 1.0
+    growth = 1.0
+    ftrain.keep(lambda: growth)
+    session = ftrain.Session(
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        data=loader(0, ranks=1),
+        total_steps=STEPS,
+    )
+    record("restored", *parts)
+    for step, (x, y) in session.steps():
+        session.log(loss=train_step(*parts, (x * decay + offsets, y * growth)))
+        decay *= 0.99
+        growth *= 1.01
+        record("final", *parts)
+        offer_stop(step, stop_step)
+
+
 def with_attach(stop_step):
     """A Trainer subclass with a changing attribute, in a program that knows nothing of ftrain."""
     import transformers

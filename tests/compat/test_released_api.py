@@ -154,7 +154,9 @@ def test_config_keys_keep_their_defaults_and_can_be_set(released):
     every_s = SURFACES["b39c49d"]["config"]["checkpoint.durable_every_s"]
     assert resolve([]).checkpoint.every_s == every_s
     assert released["checkpoint.durable_every_s"] in (every_s, None)  # None since 0.3.0
-    for given, expected in (([], released | measured), (overrides, released)):
+    # In every release that has this key, max_restarts on the command line decides its "auto".
+    implied = {"launch.start_over": "continue"} if "launch.start_over" in released else {}
+    for given, expected in (([], released | measured), (overrides, released | implied)):
         today = surface.flatten(resolve(given))
         assert {key: today[key] for key in released} == expected
 
@@ -204,7 +206,8 @@ def test_a_released_host_is_refused_before_it_sends_a_message():
 def test_a_join_request_of_another_version_is_refused_with_both_versions(released):
     request = wire.decode(bytes.fromhex(released))
     hosts = HostRegistry(surface.job_with(FtrainConfig(launch=LaunchConfig(nnodes=2))))
-    (version,) = [one for one in ("0.1.0", "0.2.0", "0.3.0") if one.encode().hex() in released]
+    versions = "0.1.0", "0.2.0", "0.3.0", "0.4.0"
+    (version,) = [one for one in versions if one.encode().hex() in released]
     assert asyncio.run(hosts.admit(request, channel=None)) == (
         f"node 1 runs ftrain {version}, but the host of the coordinator runs {ftrain.__version__}:"
         " install the same version on every host"

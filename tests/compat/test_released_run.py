@@ -19,12 +19,14 @@ from store_run import (
     LAUNCH_OPTIONS,
     ONE_CPU_RANK,
     RELEASES,
+    STORED_IN,
     WORKING_DIRECTORY,
     replace_in_files,
 )
 
 from ftrain.launch.cli import main
 from ftrain.runtime.deepspeed import complete_tags, export, verify
+from ftrain.runtime.extensions.checks.restart import inventory
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
 from framework_runs import FRAMEWORKS
@@ -32,6 +34,7 @@ from framework_runs import FRAMEWORKS
 CHECKPOINTS = {
     "kept": "run",
     "attach": "run",
+    "unsaved": "run",
     "session": "run",
     "frozen": "run",
     "diloco": "run/group-0",
@@ -61,10 +64,10 @@ def unpack(stored, folder):
     shutil.copy(JOB, folder)
 
 
-def resume(stored, folder):
+def resume(stored, folder, **expected):
     unpack(stored, folder)
     options = *LAUNCH_OPTIONS[stored.name].split(), "launch.threads_per_rank=1"
-    run_launch(folder, *options, script=JOB.name, arguments=[stored.name])
+    return run_launch(folder, *options, script=JOB.name, arguments=[stored.name], **expected)
 
 
 def cli(capsys, *arguments, code=0):
@@ -112,6 +115,18 @@ def test_a_run_resumes_with_its_kept_values_seed_and_skips(stored, tmp_path):
         assert_resumed(stored, tmp_path, rank, plain_pytorch_run(stored_job.SKIPPED))
         _, *others = load(tmp_path / f"final-{rank}.json")["others"]
         assert others == [38 * stored_job.BATCH_SIZE, steps, [38 * (1 + rank)] * 2, 38]
+
+
+@pytest.mark.end_to_end
+@each_stored("unsaved")
+def test_a_stored_inventory_names_the_lost_value_and_no_other(stored, tmp_path):
+    # A change to the labels or digests must raise the version, which ends the comparison.
+    is_compared = inventory.VERSION == 1
+    launch = resume(stored, tmp_path, resume_differs=is_compared)
+    (check,) = launch.events("resume")
+    assert load(tmp_path / "restored-0.json") == load(stored / "final-0.json")
+    named = set(re.findall(r"\b(decay|growth|offsets)\b", check["text"]))
+    assert named == ({"decay"} if is_compared else set()), check["text"]
 
 
 @pytest.mark.end_to_end
@@ -207,7 +222,10 @@ def test_the_fixtures_hold_no_secret_host_name_or_absolute_path():
     assert set("".join(load(path)["secret"] for path in RELEASES.rglob("job.json"))) == {"0"}
     for path in filter(Path.is_file, RELEASES.glob("*/*/**/*")):
         text = content(path).decode("ascii", errors="replace")
+        if "checkpoints" in path.parts:  # these are not edited, and name a trainer's output folder
+            text = text.replace(f"{STORED_IN}/trainer_output", "")
         assert not re.findall(r"(?<![\w.])(?<!s3:/)/[a-z]{3,}/[\w.-]+", text), path
         assert set(re.findall(r"\b[0-9a-f]{64}\b", text)) <= {"0" * 64}, path
         hosts = re.findall(r'"\w*(?:host|hostname|address|bind)": ?"(?!0{36}-)([^":]+)', text)
+        hosts += re.findall(r'"([^"]+) pid:\[', text)
         assert set(hosts) <= {"127.0.0.1", HOST}, path
