@@ -1,4 +1,4 @@
-"""The fingerprints of a rank's recent steps, and the result of its restart check.
+"""The fingerprints of the steps after a rank's snapshots, and the result of its restart check.
 
 They follow the telemetry page in its memory file, which the agent keeps across restarts, so a rank
 finds what its predecessor on the node has written.  A step writes no file and waits for nobody.

@@ -20,7 +20,7 @@ from ftrain.runtime.extensions.checks.restart.differences import (
 from ftrain.runtime.extensions.checks.restart.digests import WORD_BYTES, SnapshotSampler
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 
-_UPDATES_MAX = 8  # that it waits for a state whose fingerprint is known
+UPDATES_MAX = 9  # that it compares, while it waits for a state whose fingerprint is known
 _SIZE_MIN = 1e-6
 _TEXT_MAX = 300  # bytes of a name from the script
 
@@ -104,7 +104,7 @@ class Comparison:
         return None
 
     def _awaits_state(self, step: int, first: StepFingerprint | None) -> bool:
-        if self._updates > _UPDATES_MAX:
+        if self._updates >= UPDATES_MAX:
             return False
         if any(boundary > step for boundary in self._states):
             return True

@@ -1,4 +1,4 @@
-"""Records every step's fingerprint, and after a restart compares the repeated steps."""
+"""Records the fingerprints of the first steps after each snapshot, and compares repeated steps."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.checks.restart.comparison import (
     DETERMINISTIC,
     NONDETERMINISTIC,
+    UPDATES_MAX,
     Comparison,
 )
 from ftrain.runtime.extensions.checks.restart.digests import (
@@ -50,12 +51,15 @@ from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 
 _OPEN_STEPS = 8  # whose loss or snapshot may still arrive
-
+_RECORDED_UPDATES = UPDATES_MAX + 1  # one more, because a GPU's loss arrives a step late
 _SAMPLE_TIMEOUT_S = 1.0  # the GPU may hang
 
 
 class RestartCheckObserver(ResumeObserver):
     """Snapshots arrive in the capture thread, and a GPU's losses in the thread of the records.
+
+    A restart compares only the first updates after the state that it restores.  So steps are
+    recorded only after the loop's start, a snapshot or a checkpoint, for a few updates.
 
     If the first update after a snapshot gets none of its own, its live state is sampled.  A restart
     from that snapshot repeats this update first.
@@ -86,6 +90,10 @@ class RestartCheckObserver(ResumeObserver):
         self._reports = self._result_due = plan.checks_values or not plan.unchecked
         self._of_steps: tuple[RestartCheck, bool] | None = None  # and whether any was compared
         self._updates: deque[tuple[int, int]] = deque(maxlen=_OPEN_STEPS)  # first step, boundary
+        self._has_begun = False  # a step of this generation
+        self._recording = False
+        self._updates_left = 0  # to record
+        self._unrecorded_from = 0  # the first step without a fingerprint, unless it is recording
 
     def loop_started(self) -> None:
         """Begin to record, and to compare if this generation follows a failure."""
@@ -93,8 +101,9 @@ class RestartCheckObserver(ResumeObserver):
         context, run, plan = self._context, self._run, self._context.formation.restore
         rank = run.training.rank
         self._updates.append((run.step, run.step))
+        self._ignore_loss = self._generation.records.on_step_loss
         self._log = self._open_log()
-        self._generation.records.on_step_loss = self._loss_read
+        self._start_recording()
         if isinstance(backend := self._generation.backend, SnapshotBackend):
             backend.watch_snapshots(self._snapshot_complete)
         unchecked = plan.unchecked
@@ -120,28 +129,69 @@ class RestartCheckObserver(ResumeObserver):
         )
 
     def step_began(self, now_ns: int) -> None:
-        """Record the batch."""
-        super().step_began(now_ns)
-        lifecycle, step = self._lifecycle, self._run.step
+        """Record the batch, if a restart may compare this step."""
+        self._boundary = None
+        if not self._recording:
+            return
         self._finish_snapshot()
+        if self._updates_left > 0 or self._comparison is not None:
+            self._record_batch()
+        else:
+            self._stop_recording()
+        self._raise_if_stopped()
+
+    def _record_batch(self) -> None:
+        lifecycle, step = self._lifecycle, self._run.step
         now = StepFingerprint(step, lifecycle.skipping, step_digest(lifecycle.batch))
         with self._lock:
-            if not self._steps and (rank := installed()) and rank.beside_warm and self._log:
+            if not self._has_begun and (rank := installed()) and rank.beside_warm and self._log:
                 self._can_start_anew = True
                 self._log.hide_until_restored()
-            if not self._steps and self._result_due:
+            if not self._has_begun and self._result_due:
                 self._publish_provisional()
+            self._has_begun = True
             self._steps[step] = now
             self._steps.pop(step - _OPEN_STEPS, None)
             self._take(now, lambda comparison: comparison.step_began(now))
-        self._raise_if_stopped()
+
+    def _start_recording(self) -> None:
+        self._recording = True
+        self._updates_left = _RECORDED_UPDATES
+        self._generation.records.on_step_loss = self._loss_read
+
+    def _stop_recording(self) -> None:
+        self._recording = False
+        self._unrecorded_from = self._run.step
+        self._generation.records.on_step_loss = self._ignore_loss
+        with self._lock:
+            self._steps.clear()
+
+    def _with_inventory(self, step: int, small: SmallState) -> SmallState:
+        """Boundary ``step`` is being saved, so a restart may repeat the steps after it."""
+        if not self._recording:
+            self._record_begun_steps(max(step, self._unrecorded_from))
+        self._start_recording()
+        return super()._with_inventory(step, small)
+
+    @guarded(RESTART_CHECK)
+    def _record_begun_steps(self, first: int) -> None:
+        """Record the steps that began before their boundary was saved, as for an evaluation in
+        the middle of an accumulation.  Their batches are gone, but their update will follow."""
+        in_step = self._boundary is None
+        with self._lock:
+            for step in range(first, self._run.step + in_step):
+                now = StepFingerprint(step, self._lifecycle.skips.due(step))
+                self._steps[step] = now
+                self._take(now, lambda comparison: None)
 
     def before_snapshot(self) -> None:
         """Compare the loss, for which only a repeated step waits."""
         super().before_snapshot()
         if self._lifecycle.stepped:
-            with self._lock:
-                self._updates.append((self._updates[-1][1], self._run.step))
+            self._updates.append((self._updates[-1][1], self._run.step))
+        if not self._recording:
+            return
+        self._updates_left -= self._lifecycle.stepped
         if self._comparison is not None and (now := self._steps.get(self._run.step - 1)):
             self._generation.records.flush()
             with self._lock:
@@ -151,9 +201,9 @@ class RestartCheckObserver(ResumeObserver):
 
     def step_ended(self, now_ns: int, collectives: int) -> None:
         """Sample the live state, if this run or an earlier one has no snapshot of it."""
-        step, kept, backend = self._run.step, self._page[Word.KEPT_STEP], self._generation.backend
-        if not self._lifecycle.stepped:
+        if not (self._recording and self._lifecycle.stepped):
             return
+        step, kept, backend = self._run.step, self._page[Word.KEPT_STEP], self._generation.backend
         with self._lock:
             one = self._comparison
             needed = one is not None and one.needs_live_sample(step, has_snapshot=kept == step)
@@ -209,7 +259,7 @@ class RestartCheckObserver(ResumeObserver):
 
     def _finish_snapshot(self) -> None:
         """Await the snapshot, once per restart, so snapshots and steps are compared in order."""
-        if self._comparison is not None and self._steps:
+        if self._comparison is not None and self._has_begun:
             self._generation.backend.drain()
 
     @guarded(RESTART_CHECK)
@@ -270,7 +320,7 @@ class RestartCheckObserver(ResumeObserver):
                 now.layout = sampler.layout
                 now.tensors, now.sampled = tensors or now.tensors, sampled or now.sampled
                 self._take(now, lambda one: one.state_recorded(now, sampler, sample))
-            for first, boundary in self._updates:
+            for first, boundary in self._updates.copy():  # the training thread takes no lock
                 if self._page[Word.RECORDED_UPDATE] <= first < boundary == sample.step:
                     self._page[Word.RECORDED_UPDATE] = first + 1
 

@@ -95,7 +95,7 @@ class ResumeObserver(StepObserver):
     def before_snapshot(self) -> None:
         """Note the boundary, and look again once an update has shown what a step sets itself."""
         self._boundary = self._run.step, self._run.data.epoch
-        if self._lifecycle.stepped:
+        if self.values is None and self._lifecycle.stepped:
             self._look_again()
 
     def before_finish(self) -> None:

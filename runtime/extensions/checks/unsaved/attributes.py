@@ -98,6 +98,7 @@ class TrainerAttributes:
             trained = optimized.intersection(map(id, self._search.tensors(place).values()))
             if trained or place.path in self._synced:
                 self._changing.add(place.path)
+        self._note_gpu_watches()
 
     @property
     def changing(self) -> frozenset[str]:
@@ -107,8 +108,11 @@ class TrainerAttributes:
     @property
     def needs_every_step(self) -> bool:
         """A write on a GPU may show only in the next :meth:`save`, which must not be much later."""
+        return self._watches_gpu
+
+    def _note_gpu_watches(self) -> None:
         watches = (one for path, one in self._watches.items() if path not in self._changing)
-        return any(part.is_cuda for one in watches for part in one.sample)
+        self._watches_gpu = any(part.is_cuda for one in watches for part in one.sample)
 
     def covered(self) -> Iterator[tuple[Any, Any, Any]]:
         """What needs no other warning: each holder and name, and what is restored in place."""
@@ -177,6 +181,7 @@ class TrainerAttributes:
                 self._give_up(place, str(error), updates)
             except Exception as error:  # in the state_dict() of an object that nobody registered
                 self._name(path, f"can't be saved ({type(error).__name__}: {error})")
+        self._note_gpu_watches()
         present = {one.path for one in self._places}
         state["deleted"] = [
             (one.holder_path, one.key)
@@ -289,6 +294,7 @@ class TrainerAttributes:
             getattr(self._search.holders.get(holder), "__dict__", {}).pop(key, None)
         loaded = {*saved["tensors"], *saved["objects"], *saved["values"]}.difference(dropped, lost)
         self._changing |= loaded
+        self._note_gpu_watches()
         if last:
             self._tell(saved, lost, sorted(loaded) if resized else [], dropped)
 
