@@ -20,7 +20,7 @@ from ftrain.runtime.state.values.objects import (
     class_members,
     classes,
     defines,
-    is_scripts,
+    is_outside_site_packages,
     items,
     module_of,
 )
@@ -47,7 +47,7 @@ def can_store(value: Any, depth: int = 0) -> bool:
     elif _is_record(kind):
         inside = list(attributes(value).values())
     else:
-        return not is_scripts(module_of(kind)) and take_apart(value) is not None
+        return not is_outside_site_packages(module_of(kind)) and take_apart(value) is not None
     return depth > _DEPTH_MAX or all(can_store(one, depth + 1) for one in inside)
 
 

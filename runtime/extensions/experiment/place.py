@@ -20,7 +20,7 @@ import xxhash
 
 from ftrain.runtime.extensions.experiment.records import Identity
 from ftrain.runtime.state.loop_variables import local_variables
-from ftrain.runtime.state.values.objects import is_scripts
+from ftrain.runtime.state.values.objects import is_outside_site_packages
 
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
@@ -42,7 +42,8 @@ def loop_variables() -> dict[str, str]:
     found: dict[str, str] = {}
     trial: object = None
     for frame, _ in reversed(list(traceback.walk_stack(sys._getframe()))):
-        if not is_scripts(str(frame.f_globals.get("__name__"))) or _is_launcher(frame):
+        module = str(frame.f_globals.get("__name__"))
+        if not is_outside_site_packages(module) or _is_launcher(frame):
             continue
         variables = local_variables(frame)
         values = {name: variables.get(name, frame.f_globals.get(name)) for name in _targets(frame)}

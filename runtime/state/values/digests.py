@@ -16,7 +16,7 @@ from ftrain.checkpoint.formats.codec import Item, is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.state.values.objects import attributes
+from ftrain.runtime.state.values.objects import attributes, is_outside_site_packages
 from ftrain.runtime.state.values.samples import has_memory
 from ftrain.runtime.state.values.walker import Budget, Holds, Walker, holds_state
 
@@ -56,6 +56,11 @@ def step_digest(batch: Any) -> int:
     return (xxhash.xxh3_64_intdigest(repr(names).encode(), digest) or 1) if names else 0
 
 
+def _is_read(kind: type) -> bool:
+    """Whether an instance's attributes count.  Checkpoints hold digests that depend on it."""
+    return holds_state(kind, is_outside_site_packages)
+
+
 def _is_small_and_dense(tensor: torch.Tensor) -> bool:
     if _is_unreadable(tensor) or tensor.is_mkldnn or not tensor.is_contiguous():
         return False
@@ -87,7 +92,7 @@ def replay_digests(batch: Any) -> tuple[int, int]:
             hasher.update(b"" if _is_unreadable(one) else tensor_view(one))
         elif one is not None:
             others.append(one)
-    objects = [one for one in others[: _BATCH.items] if holds_state(type(one))]
+    objects = [one for one in others[: _BATCH.items] if _is_read(type(one))]
     return hasher.intdigest(), batch_digest(objects) if objects else 0
 
 
@@ -117,7 +122,7 @@ def full_digest(value: Any, depth: int = 0) -> str:
         parts = [full_digest(row, depth + 1) for row in rows]
     elif getattr(value, "__dict__", None):
         parts = [full_digest(vars(value), depth + 1)]
-    elif hasattr(value, "__slots__") and holds_state(type(value)):  # a library's may be caches
+    elif hasattr(value, "__slots__") and _is_read(type(value)):  # a library's may be caches
         parts = [full_digest(attributes(value), depth + 1)]
     else:
         parts = [repr(value).partition(" at 0x")[0]]

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import random
 import sys
 import weakref
 from collections import deque
+from contextlib import suppress
+from functools import cache
 from itertools import islice
+from pathlib import Path
 from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
@@ -26,7 +30,10 @@ GENERATORS = (
 _MRO, _MEMBERS, _MODULE = (
     vars(type)[name].__get__ for name in ("__mro__", "__dict__", "__module__")
 )
+PARTS_MAX = 4096  # attributes or variables that a search takes from one object or scope
+_KEY_LENGTH_MAX = 4096
 _own_files: dict[str, bool] = {}
+_installed_files: dict[str, bool] = {}  # of those, the ones that a package installer has written
 
 
 class Identity:
@@ -80,14 +87,21 @@ def items(value: Any, limit: int) -> tuple[int, list[Any]]:
     return 0, []
 
 
-def attributes(value: object) -> dict[str, Any]:
-    """What an object stores in its ``__dict__`` and its slots."""
+def subscript(key: Any, position: int) -> str:
+    """``[key]`` for a container's item with a built-in key.  A very long key is abbreviated."""
+    is_long = (type(key) is str or type(key) is bytes) and len(key) > _KEY_LENGTH_MAX
+    return f"[{key[:32]!r}... at {position}]" if is_long else f"[{key!r}]"
+
+
+def attributes(value: object, limit: int = sys.maxsize) -> dict[str, Any]:
+    """What an object stores in its slots, and the first ``limit`` items of its ``__dict__``."""
     found: dict[str, Any] = {}
     for kind in _MRO(type(value)):
         members = _MEMBERS(kind)
         if type(getter := members.get("__dict__")) in (GetSetDescriptorType, MemberDescriptorType):
             held = getter.__get__(value)
-            found.update(held if type(held) is dict else dict.items(held))
+            is_whole = type(held) is dict and len(held) <= limit
+            found.update(held if is_whole else islice(dict.items(held), limit))
         for name, member in members.items() if "__slots__" in members else ():
             if type(member) is MemberDescriptorType:
                 try:
@@ -142,6 +156,42 @@ def globals_of(module: Any) -> dict[str, Any]:
 
 def is_scripts(module: str) -> bool:
     """Whether a module is the script's own.  Libraries' objects change for their own reasons."""
+    if module == "__main__" or not is_outside_site_packages(module):
+        return module == "__main__"
+    path = globals_of(sys.modules[module])["__file__"]
+    if path not in _installed_files:
+        _installed_files[path] = _is_installed(module, path)
+    return not _installed_files[path]
+
+
+def has_met_installed_module() -> bool:
+    """Whether :func:`is_scripts` has taken a module outside ``site-packages`` for a library's."""
+    return any(_installed_files.values())
+
+
+def _is_installed(module: str, path: str) -> bool:
+    """Whether an installer has listed the module's file, as ``pip install --target`` does."""
+    depth = module.count(".") + Path(path).name.startswith("__init__.")
+    parents = Path(path).parents
+    if depth >= len(parents):
+        return False
+    return Path(path).relative_to(parents[depth]).as_posix() in _installed_in(parents[depth])
+
+
+@cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """The source files in the records of the packages that are installed in ``folder``."""
+    found: set[str] = set()
+    with suppress(OSError):
+        for name in (one for one in os.listdir(folder) if one.endswith(".dist-info")):
+            with suppress(OSError):
+                lines = (folder / name / "RECORD").read_text("utf-8", "replace").splitlines()
+                found.update(line.partition(",")[0] for line in lines)
+    return frozenset(found)
+
+
+def is_outside_site_packages(module: str) -> bool:
+    """Whether a module may be the script's own.  The form of saved state depends on this answer."""
     if module == "__main__" or module.startswith("ftrain."):
         return module == "__main__"
     if not issubclass(type(found := sys.modules.get(module)), ModuleType):

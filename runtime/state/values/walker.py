@@ -11,6 +11,7 @@ import functools
 import io
 import itertools
 import marshal
+import sys
 from argparse import Namespace
 from collections import UserDict, UserList
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -54,12 +55,19 @@ from ftrain.runtime.state.values.watch import (
     view_attributes,
     view_module,
 )
+from ftrain.runtime.state.values.work import (
+    ATOMS_PER_UNIT,
+    BYTES_PER_UNIT,
+    TENSOR_UNITS,
+    Allowance,
+)
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 MODULE_ATTRIBUTES = frozenset(vars(Module()))
 _RESTORED = ("TrainerState", "TrainerControl")  # of Trainer and Lightning, by their adapters
 _NUMBERS = ATOMS - {str, bytes}
 _ATOMS_PER_ITEM = 16  # they are read in C
+_UNITS = 1 << 20  # for the values of one call, unless the caller has an allowance
 _DEPTH_MAX = 32
 _ADDRESS_MIN = 1 << 40
 _CLASSES_MAX = 1024
@@ -79,6 +87,10 @@ _SCALARS: dict[type, Callable[[Any], Any]] = {
     PurePath: PurePath.__str__,
     np.generic: np.generic.tobytes,
 }
+
+
+class _TooLargeError(Exception):
+    """A value takes more work than its share of the allowance."""
 
 
 class Change(Enum):
@@ -121,6 +133,9 @@ class Reading:
     marks: list[object] = field(default_factory=list)  # identities, and torch's counts of writes
     sample: Sample | None = None
     span: slice | None = None  # its tensors in the sample
+    units: int = 0  # of work that it took
+    left_out: bool = False  # the allowance did not suffice, so nothing is known
+    has_objects: bool = False  # its digest depends on whose they are, and on which are skipped
 
     @property
     def digest(self) -> int:
@@ -136,6 +151,8 @@ class Reading:
 
     def compare(self, later: Reading, *, wait: bool = True) -> Change:
         """Compare readings of one process.  Without ``wait``, a busy GPU makes it unknown."""
+        if self.left_out or later.left_out:
+            return Change.UNKNOWN
         if self.host_digest != later.host_digest or self.marks != later.marks:
             return Change.CHANGED
         if not (wait or (self.ready and later.ready)):
@@ -161,6 +178,8 @@ class Walker:
         follows_code: it also reads the script's closures, globals, and the plain attributes of
             its classes and torch modules.
         kept: attributes and variables that don't count, each with its owner's id or its scope.
+        allowance: for all values together, while ``budget`` is for each.  A value that does not
+            fit is left out as a whole, so the allowance changes no digest.
     """
 
     def __init__(
@@ -172,10 +191,15 @@ class Walker:
         by_identity: bool = True,
         follows_code: bool = False,
         kept: Collection[tuple[object, str]] = (),
+        allowance: Allowance | None = None,
     ) -> None:
         self._skipped, self._budget, self._ignored = skipped, budget, ignored
         self._by_identity, self._follows_code, self._kept = by_identity, follows_code, kept
         self.generators: set[int] = set()  # the ids of those that it has read; see source_of()
+        self._is_shared = allowance is not None
+        self._allowance = allowance or Allowance(_UNITS)
+        self._tensors: list[torch.Tensor] = []
+        self._readings: dict[int, tuple[Any, Reading]] = {}  # since the last sample, by id
 
     def of(self, value: Any) -> Reading:
         """Read one value."""
@@ -183,16 +207,32 @@ class Walker:
 
     def of_each(self, values: Iterable[Any]) -> list[Reading]:
         """Read several, each with its own budget.  They share one sample of their tensors."""
-        self._tensors: list[torch.Tensor] = []
+        self._tensors, self._readings = [], {}
+        if not self._is_shared:
+            self._allowance.units = _UNITS
         with torch._C.DisableTorchFunction():
-            listed = list(values)
-            distinct = {key: self._read(one) for key, one in {id(v): v for v in listed}.items()}
-            readings = [distinct[id(value)] for value in listed]
-        tensors, self._tensors, self._seen = self._tensors, [], dict[int, object]()
-        sample = Sample(tensors, self._budget.elements) if tensors else None
-        for reading in readings:
-            reading.sample = sample if reading.span is not None else None
+            readings = list(map(self.start, list(values)))
+        self.take_sample()
         return readings
+
+    def start(self, value: Any) -> Reading:
+        """Read a value, but for its tensors' sample.  Torch functions must be disabled."""
+        self._units_max = self._allowance.for_one_value()
+        if id(value) not in self._readings:
+            self._readings[id(value)] = value, self._read(value)
+        reading = self._readings[id(value)][1]
+        if reading.units > self._units_max:
+            reading = Reading(holds=Holds.UNREAD, units=self._units_max, left_out=True)
+        self._allowance.units -= reading.units
+        return reading
+
+    def take_sample(self) -> None:
+        """Complete the readings that :meth:`start` has returned."""
+        tensors, self._tensors, self._seen = self._tensors, [], dict[int, object]()
+        readings, self._readings = self._readings, {}
+        sample = Sample(tensors, self._budget.elements) if tensors else None
+        for _, reading in readings.values():
+            reading.sample = sample if reading.span is not None else None
 
     def views_of(self, value: Any) -> tuple[View, ...]:
         """The views that let a watch see all that a digest covers, without ``follows_code``."""
@@ -211,14 +251,33 @@ class Walker:
         self._reading, self._parts, self._seen = (reading := Reading()), list[Any](), {}
         self._items, self._bytes = self._budget.items, self._budget.nbytes
         first = len(self._tensors)
-        self._add(value, 0)
+        try:
+            self._add(value, 0)
+        except _TooLargeError:
+            del self._tensors[first:]
+            return reading
         # Version 2 writes equal values as equal bytes, whichever of them are the same object.
         reading.host_digest = xxhash.xxh3_64_intdigest(marshal.dumps(self._parts, 2))
         reading.span = slice(first, len(self._tensors)) if first < len(self._tensors) else None
         return reading
 
+    def _spend(self, units: int) -> None:
+        self._reading.units += units
+        if self._reading.units > self._units_max:
+            raise _TooLargeError
+
+    def _affordable(self) -> int:
+        """So many items exceed the value's share, so no more need to be copied."""
+        return (self._units_max - self._reading.units + 1) * ATOMS_PER_UNIT
+
+    def _attributes(self, value: Any) -> dict[str, Any]:
+        held = attributes(value, self._affordable())
+        self._spend(len(held) // ATOMS_PER_UNIT)
+        return held
+
     def _add(self, value: Any, depth: int) -> None:
         kind = type(value)
+        self._spend(1)
         self._items -= 1
         if value is None:
             self._parts.append(value)
@@ -229,6 +288,7 @@ class Walker:
             self._text(value)
         elif id(value) in self._skipped or id(value) in self._seen:
             self._parts.append(...)
+            self._reading.has_objects = True
         elif depth > _DEPTH_MAX:
             self._reading.holds |= Holds.UNREAD
         else:
@@ -244,7 +304,8 @@ class Walker:
         is_text = kinds == {id(str)} and sum(map(len, values)) <= self._bytes
         if is_text or kinds <= _NUMBER_IDS:
             self._items -= len(values) // _ATOMS_PER_ITEM
-            self._bytes -= sum(map(len, values)) if is_text else 0
+            if is_text:
+                self._take_bytes(sum(map(len, values)))
             for kind in kinds:
                 self._reading.holds |= _HOLDS[kind]
             self._parts.append(values)
@@ -255,13 +316,21 @@ class Walker:
                 return
             self._add(value, depth)
 
+    def _take_bytes(self, nbytes: int) -> None:
+        self._bytes -= nbytes
+        self._spend(nbytes // BYTES_PER_UNIT)
+
     def _container(self, value: Any, depth: int) -> None:
-        count, shown = items(value, max(1, self._items) * _ATOMS_PER_ITEM)
+        count, shown = items(value, min(max(1, self._items) * _ATOMS_PER_ITEM, self._affordable()))
+        self._spend(len(shown) // ATOMS_PER_UNIT)
+        self._reading.has_objects |= id(type(value)) not in _CONTAINER_IDS
         self._parts.append(count)
         if count > len(shown):
             self._reading.holds |= Holds.UNREAD
         if issubclass(type(value), set | frozenset):  # whose order depends on the process
             plain = count == len(shown) and set(map(id, map(type, shown))) <= _ATOM_IDS
+            if plain:  # each member is encoded whole, and sorted
+                self._spend(count // 4 + sum(map(sys.getsizeof, shown)) // BYTES_PER_UNIT)
             self._parts.append(plain and sorted(marshal.dumps(one, 2) for one in shown))
             self._reading.marks += () if plain else map(id, shown)
             return
@@ -275,14 +344,14 @@ class Walker:
                 self._all(keys, depth)
             self._reading.holds = holds | (self._reading.holds & _OF_KEYS)
         self._all(shown, depth)
-        if _has_own_attributes(type(value)) and (held := attributes(value)):
+        if _has_own_attributes(type(value)) and (held := self._attributes(value)):
             self._add(self._unkept(id(value), held), depth)
         del self._seen[id(value)]  # a restored copy may not share what the original did
 
     def _text(self, value: str | bytes) -> None:
         self._reading.holds |= Holds.TEXT
         shown = value[: max(self._bytes, _ARRAY_SAMPLE)]
-        self._bytes -= len(shown)
+        self._take_bytes(len(shown))
         self._parts += (len(value), shown)
         if len(shown) < len(value):  # it can't change, only be replaced
             self._reading.holds |= Holds.SAMPLED
@@ -290,6 +359,8 @@ class Walker:
 
     def _scalar(self, value: Any, depth: int) -> None:
         base = next(one for one in _SCALARS if issubclass(type(value), one))
+        if base is str or base is bytes:  # of a subclass, which is read whole
+            self._spend(vars(base)["__len__"](value) // BYTES_PER_UNIT)
         self._parts.append(_SCALARS[base](value))
         if issubclass(type(value), float | np.floating):
             self._reading.holds |= Holds.FLOATS
@@ -303,6 +374,7 @@ class Walker:
         if self._ignored(tensor):
             return
         reading = self._reading
+        self._spend(TENSOR_UNITS)
         self._tensors.append(tensor)
         self._parts.append(type(tensor) is not torch.Tensor and tensor.requires_grad)
         version = 0 if tensor.is_inference() else tensor._version
@@ -317,7 +389,7 @@ class Walker:
         if tensor.numel() <= self._budget.elements:
             return
         if tensor.is_cpu and tensor.nbytes <= self._bytes and has_memory(tensor):
-            self._bytes -= tensor.nbytes
+            self._take_bytes(tensor.nbytes)
             self._parts.append(xxhash.xxh3_64_digest(memory_at(tensor.data_ptr(), tensor.nbytes)))
         else:
             reading.holds |= partly
@@ -331,32 +403,36 @@ class Walker:
         elif not array.flags.writeable and issubclass(type(value), np.memmap):
             self._reading.marks.append(Identity(value))  # reading it would wait for a disk
         elif array.nbytes <= self._bytes:
-            self._bytes -= array.nbytes
+            self._take_bytes(array.nbytes)
             self._parts.append(xxhash.xxh3_64_digest(array.tobytes()))
         else:
             self._reading.holds |= Holds.UNREAD if array.flags.writeable else Holds.SAMPLED
             self._reading.marks.append(Identity(value))
             if not issubclass(type(value), np.memmap):
+                sampled = min(array.size, 2 * _ARRAY_SAMPLE)
+                self._spend(sampled // ATOMS_PER_UNIT + sampled * array.itemsize // BYTES_PER_UNIT)
                 self._parts.append(array.flat[:: array.size // _ARRAY_SAMPLE | 1].tobytes())
 
     def _buffer(self, value: Any, depth: int) -> None:
         self._array(np.frombuffer(value, np.uint8), depth)
 
     def _generator(self, value: Any, depth: int) -> None:
+        self._spend(TENSOR_UNITS)
         self._reading.holds |= Holds.GENERATORS
         self.generators.add(id(source_of(value)))
         self._parts.append(generator_state(value))
 
     def _iterator(self, value: Any, depth: int) -> None:
         kind = type(value)
+        self._reading.has_objects = True
         if any(kind is one for one in COUNTED):
             self._parts.append(value.__length_hint__())
         elif not (kind is GeneratorType and (value.gi_running or not value.gi_frame)):
             self._reading.holds |= Holds.ITERATORS
 
     def _module(self, module: Module, depth: int) -> None:
-        """Read a module.  Its tensors are exempt from the budget: too many for it, but cheap."""
-        held, kind = self._unkept(id(module), attributes(module)), type(module)
+        """Read a module.  Its tensors are too many for the budget, so only the allowance counts."""
+        held, kind = self._unkept(id(module), self._attributes(module)), type(module)
         self._seen[id(module)] = module
         self._items += 1
         for key in ("_parameters", "_buffers", "_modules"):
@@ -372,7 +448,7 @@ class Walker:
             )
 
     def _optimizer(self, optimizer: Any, depth: int) -> None:
-        held = attributes(optimizer)
+        held = self._attributes(optimizer)
         if (inner := held.get("optimizer", held.get("_optimizer"))) is not None:  # a wrapper
             self._open(optimizer, inner, depth)
         else:
@@ -380,7 +456,8 @@ class Walker:
             self._open(optimizer, (held.get("param_groups"), state), depth)
 
     def _object(self, value: Any, depth: int) -> None:
-        held = self._unkept(id(value), attributes(value))
+        self._reading.has_objects = True
+        held = self._unkept(id(value), self._attributes(value))
         held.pop("_opt_called", None)  # a scheduler's mark on a framework's wrapped optimizer
         self._parts.append(class_name(type(value)))
         self._open(value, (held, type(value)) if self._follows_code else held, depth)
@@ -388,6 +465,7 @@ class Walker:
     def _code(self, value: Any, depth: int) -> None:
         self._parts.append(code_name(value))
         if self._follows_code and (parts := parts_of_code(value)):
+            self._spend(len(parts) // ATOMS_PER_UNIT)
             owner = closure_scope(value) if type(value) is FunctionType else id(value)
             self._open(value, list(self._unkept(owner, parts).values()), depth)
 
@@ -399,6 +477,7 @@ class Walker:
     def _namespace(self, value: Globals, depth: int) -> None:
         """Read a module's globals, except names with a leading underscore, as for the loop."""
         if id(held := value.variables) not in self._skipped and id(held) not in self._seen:
+            self._spend(len(held) // ATOMS_PER_UNIT)
             public = {name: part for name, part in list(held.items()) if name[:1] != "_"}
             self._open(held, self._unkept(held.get("__name__"), public), depth)
 
@@ -407,6 +486,7 @@ class Walker:
         return {k: v for k, v in parts.items() if (owner, k) not in kept} if kept else parts
 
     def _handle(self, value: Any, depth: int) -> None:
+        self._reading.has_objects = True
         self._parts.append(class_name(type(value)))
         try:
             self._reading.marks.append(Identity(value))
@@ -477,7 +557,7 @@ def is_atom(value: object) -> bool:
     return id(type(value)) in _ATOM_IDS
 
 
-def holds_state(kind: type) -> bool:
+def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
     """Whether an instance's attributes count.  A loader's position belongs to its iterator."""
     bases = set(map(id, classes(kind)))
     if is_loader(kind) or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):
@@ -485,7 +565,7 @@ def holds_state(kind: type) -> bool:
     if not bases.isdisjoint(map(id, (SimpleNamespace, Namespace, UserDict, UserList))):
         return True
     is_record = defines(kind, "__dataclass_fields__") and class_name(kind) not in _RESTORED
-    return is_record or defines(kind, "state_dict") or is_scripts(module_of(kind))
+    return is_record or defines(kind, "state_dict") or is_own(module_of(kind))
 
 
 CODE = (type, FunctionType, MethodType, functools.partial)

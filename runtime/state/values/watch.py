@@ -20,6 +20,7 @@ import torch
 import xxhash
 
 from ftrain.runtime.state.values.objects import (
+    PARTS_MAX,
     attributes,
     class_members,
     classes,
@@ -36,6 +37,8 @@ _SCALAR_IDS = set(map(id, (complex, range, CodeType, PosixPath, torch.dtype)))
 _IMMUTABLE_IDS = {*map(id, (type(None), bool, int, float, str, bytes)), *_SCALAR_IDS}
 _TEXT_MAX = 1 << 16  # a longer string is not kept alive
 _ITEMS_MAX = 4096  # of one container
+_WATCH_PARTS_MAX = 1 << 15
+_VALUE_PARTS_MAX = _ITEMS_MAX + 256  # watching more would cost more than reading the value
 _RUN_MIN, _RUN_MAX = 8, 512  # items
 
 
@@ -61,7 +64,7 @@ class Watch:
         code: dict[int, Any] = {}
         while pending:
             holders = pending.pop(view := next(iter(pending)))
-            seen = [view(parts[position]) for position in holders]
+            seen = _viewed(view, map(parts.__getitem__, holders), _WATCH_PARTS_MAX - len(parts))
             found = tuple(chain.from_iterable(seen))
             mask = bytearray(id(type(one)) not in _IMMUTABLE_IDS for one in found)
             for index, one in list(compress(enumerate(found), mask)):
@@ -97,6 +100,17 @@ class Watch:
         return parts
 
 
+def _viewed(view: View, holders: Iterable[Any], room: int) -> list[Collection[Any]]:
+    """The view of each holder, if they have at most ``room`` parts in all."""
+    seen = []
+    for holder in holders:
+        seen.append(view(holder))
+        room -= len(seen[-1])
+        if room < 0:
+            raise UnwatchableError
+    return seen
+
+
 def addresses(objects: tuple[Any, ...]) -> int:
     """A digest of their ids, read from the tuple's memory: ``id()`` would double a watch's cost."""
     first = id(objects) + tuple.__basicsize__
@@ -111,9 +125,14 @@ def _is_long_text(value: Any) -> bool:
     return (type(value) is str or type(value) is bytes) and len(value) > _TEXT_MAX
 
 
-def is_watchable(value: Any, views_of: Callable[[Any], Iterable[View]], objects: int) -> bool:
-    """Whether a watch of it would cover at most so many mutable objects."""
-    pending, seen = [value], set[int]()
+def is_watchable(
+    value: Any,
+    views_of: Callable[[Any], Iterable[View]],
+    objects: int,
+    parts: int = _VALUE_PARTS_MAX,
+) -> bool:
+    """Whether a watch of it would cover at most so many mutable objects, and so many parts."""
+    pending, seen, parts = [value], set[int](), min(parts, _VALUE_PARTS_MAX)
     try:
         for one in pending:
             if id(type(one)) in _IMMUTABLE_IDS:
@@ -124,7 +143,7 @@ def is_watchable(value: Any, views_of: Callable[[Any], Iterable[View]], objects:
                 if len(seen) > objects:
                     return False
                 for view in views_of(one):
-                    pending += view(one)
+                    pending += _viewed(view, [one], parts - len(pending))[0]
     except UnwatchableError:
         return False
     return True
@@ -147,8 +166,8 @@ def _view_items(value: Any) -> Collection[Any]:
 
 
 def view_attributes(value: Any) -> Collection[Any]:
-    """View an object's class, and the names and values of its attributes."""
-    held = attributes(value)
+    """View an object's class, and the names and values of the attributes that a search takes."""
+    held = attributes(value, PARTS_MAX + 1)
     return (type(value), *held, *held.values())
 
 

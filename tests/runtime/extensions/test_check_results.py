@@ -35,6 +35,16 @@ def test_each_finding_with_each_result_of_the_steps(severity, outcomes):
         assert all("value" in one.reason + one.remedy for one in found)
 
 
+def test_what_the_inventory_has_left_out_is_named_and_never_makes_a_restart_exact():
+    values = ValuesResult(3, count=9, left_out=["cache"])
+    alone = values.with_steps(RestartCheck(1, CheckOutcome.UNCHECKED, "no step"), compared=False)
+    repeated = values.with_steps(RestartCheck(1, CheckOutcome.EXACT, "step"), compared=True)
+    assert (alone.outcome, repeated.outcome, repeated.reason) == ("unchecked", "exact", "step")
+    assert "no room for all of cache on rank 3" in alone.reason
+    assert repeated.remedy.startswith("Later steps may differ")
+    assert "cache" in repeated.remedy
+
+
 def test_an_incomplete_inventory_alone_is_not_exact():
     assert result("", None, "too many").outcome == "unchecked"
 

@@ -25,12 +25,14 @@ from ftrain.runtime.state.values.objects import (
     class_name,
     globals_of,
     is_loader,
+    items,
     module_of,
     source_of,
 )
 
 _OBJECTS_MAX, _OBJECTS_PER_ROOT_MAX, _DEPTH_MAX = 50_000, 2000, 10
 _CONTAINER_MAX = 256  # items; a larger container holds data
+_HOLDER_ITEMS_MAX = 1 << 14  # of an object that is also a container, such as an OrderedDict
 _GENERATORS_MAX = 256
 _TRACKER_NAME = re.compile(r"(RNG|Rng)\w*(State|Tracker)")  # holds generators' states
 # They are large, and training draws from no generator in their globals but the default ones.
@@ -101,7 +103,9 @@ class _Search:
                     holders += one.__closure__ or ()
                 elif kind is _Kind.LOADER:  # its own generator only seeds its workers
                     holders.append([v for k, v in attributes(one).items() if "generator" not in k])
-                elif kind is _Kind.HOLDER or len(one) <= _CONTAINER_MAX:
+                elif kind is _Kind.HOLDER:
+                    holders += [one] if items(one, 0)[0] <= _HOLDER_ITEMS_MAX else []
+                elif len(one) <= _CONTAINER_MAX:
                     holders.append(one)
             if not holders or len(self.seen) > limit:
                 return

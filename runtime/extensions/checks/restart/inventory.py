@@ -12,7 +12,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import islice
 from types import FunctionType, GeneratorType
@@ -35,7 +35,7 @@ from ftrain.runtime.extensions.checks.unsaved.values import (
 from ftrain.runtime.state.fp8 import is_fp8_layer
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.values.objects import class_name, is_scripts, items
+from ftrain.runtime.state.values.objects import PARTS_MAX, class_name, is_scripts, items, subscript
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Walker, is_atom
 from ftrain.runtime.state.values.watch import (
     Run,
@@ -46,8 +46,9 @@ from ftrain.runtime.state.values.watch import (
     addresses,
     is_watchable,
 )
+from ftrain.runtime.state.values.work import ATOMS_PER_UNIT
 
-VERSION = 1  # of the labels and digests; an inventory of another version is not compared
+VERSION = 2  # of the labels and digests; an inventory of a later version is not compared
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
 _DATA_BUDGET = Budget(items=32, nbytes=1 << 16, elements=64)  # most of it is samples
 _SPLIT_KEYS_MAX, _SPLIT_DEPTH_MAX = 64, 4  # such a dict has an entry for each key
@@ -97,6 +98,7 @@ class Taken:
     entries: list[Entry]
     readings: list[Reading]
     complete: bool
+    left_out: list[str] = field(default_factory=list)  # labels, nearest to the loop first
 
 
 def label_digest(label: str) -> int:
@@ -158,31 +160,48 @@ class _Digests:
 
     homes: set[Any]  # of their keys
     context: list[object]
+    units: int  # of work that reading them took
+    units_max: int  # that one of them took
     rows: bytes = b""
 
 
 class _Entries:
-    """Lists the entries of a look, other than those of values that ``earlier`` has unchanged."""
+    """Reads the entries of a look, other than those of values that ``earlier`` has unchanged.
 
-    def __init__(self, look: Look, run: RunState, earlier: Runs[_Digests]) -> None:
+    The allowance goes first to ``session.state``, then to the ``near`` values of the loop and the
+    registered objects, to the models' library objects, and to the rest in the search's order.  An
+    unchanged value is charged as if it were read, so what is left out does not depend on the cache.
+    """
+
+    def __init__(self, look: Look, run: RunState, earlier: Runs[_Digests], near: int) -> None:
         self._look, self._runs, self.skipped = look, earlier, _skipped(look)
-        self.walker = Walker(self.skipped, _BUDGET)
-        self.entries, self.data = [*_structure(look, run), *_settings(look)], list[Entry]()
+        self._allowance = allowance = look.allowance()
+        self.walker = Walker(self.skipped, _BUDGET, allowance=allowance)
+        self._data_walker = Walker(self.skipped, _DATA_BUDGET, allowance=allowance)
+        self._state_walker = Walker((), _BUDGET, allowance=allowance)
+        self.entries: list[Entry] = []
+        self.readings: list[Reading] = []
+        self.left_out: list[str] = []
         self.unchanged: dict[int, bytes] = defaultdict(bytes)  # by the entry that they precede
         self._new: list[tuple[Run[_Digests], slice]] = []  # each with its entries
-        self._keys = [*look.values, *look.held]
-        self._values = [*look.values.values(), *look.held.values()]
-        self._room = 2 * VALUES_MAX - len(self.entries)
+        self._keys, self._values = list(look.values), list(look.values.values())
+        self._keys[near:near], self._values[near:near] = look.held, look.held.values()
+        self._room = 2 * VALUES_MAX
+        for entry in (*_structure(look, run), *_settings(look)):
+            self._add([entry])
+        self._add(_split(Entry("session.state", Role.STATE, run.user), 0))
         earlier.begin()
         start = 0
         while start < len(self._keys) and self._room >= 0:
             if found := earlier.find(self._keys, self._values, start, self._holds):
                 self.unchanged[len(self.entries)] += (rows := found[0].result.rows)
                 self._room -= len(rows) // _ENTRY.size
+                allowance.units -= found[0].result.units
                 start += len(found[0].keys)
             else:
                 start = self._add_from(start)
-        self.complete = self._room >= 0
+        for walker in (self.walker, self._data_walker, self._state_walker):
+            walker.take_sample()
 
     def remember(self, rows: list[_Row]) -> None:
         """Keep the digests of the new runs; ``rows`` begins with those of :attr:`entries`."""
@@ -194,6 +213,7 @@ class _Entries:
     def _holds(self, run: Run[_Digests]) -> bool:
         then = run.result
         fits = len(then.rows) <= self._room * _ENTRY.size
+        fits = fits and then.units_max <= self._allowance.for_one_value(after=then.units)
         return fits and then.context == self._context(then.homes, run.watch)
 
     def _context(self, homes: set[Any], watch: Watch) -> list[object]:
@@ -206,26 +226,45 @@ class _Entries:
     def _add_from(self, start: int) -> int:
         """Add one value, or several as a new run; returns where to go on."""
         stop, first = self._runs.extent(self._keys, start, self._fits), len(self.entries)
-        watch = None
+        watch, left_out = None, len(self.left_out)
         if stop > start:
             with suppress(UnwatchableError):  # another thread has changed something
                 watch = Watch(self._values[start:stop], self._views_of)
+        units = []
         for at in range(start, stop := max(stop, start + 1)):
-            for entry in _entries(self._look, self._keys[at], self._values[at]):
-                self._room -= 1
-                if self._room < 0:
-                    return at
-                (self.data if entry.role is Role.DATA else self.entries).append(entry)
-        if watch is not None:
+            units.append(self._add(_entries(self._look, self._keys[at], self._values[at])))
+            if self._room < 0:
+                return at
+        if watch is not None and len(self.left_out) == left_out:
             homes = {home for home, _ in self._keys[start:stop]}
-            run = Run(self._keys[start:stop], watch, _Digests(homes, self._context(homes, watch)))
+            digests = _Digests(homes, self._context(homes, watch), sum(units), max(units))
+            run = Run(self._keys[start:stop], watch, digests)
             self._new.append((run, slice(first, len(self.entries))))
         return stop
+
+    def _add(self, entries: Iterable[Entry]) -> int:
+        """Read the entries of one value, as far as they fit; returns the units that it took."""
+        units, units_max = 0, self._allowance.for_one_value()
+        for count, entry in enumerate(entries):
+            self._room -= 1
+            if self._room < 0 or count == PARTS_MAX or units > units_max:
+                self.left_out.append(entry.label)
+                break
+            walker = self._data_walker if entry.role is Role.DATA else self.walker
+            walker = self._state_walker if entry.role is Role.STATE else walker
+            if (reading := walker.start(entry.value)).left_out:
+                self.left_out.append(entry.label)
+            else:
+                self.entries.append(entry)
+                self.readings.append(reading)
+            units += reading.units
+        return units
 
     def _fits(self, at: int) -> bool:
         value = self._values[at]
         is_data = _is_data(self._look, self._keys[at], value)
-        return not is_data and is_watchable(value, self._views_of, _BUDGET.items)
+        parts = self._allowance.for_one_value() * ATOMS_PER_UNIT
+        return not is_data and is_watchable(value, self._views_of, _BUDGET.items, parts)
 
     def _views_of(self, value: Any) -> tuple[View, ...]:
         views = self.walker.views_of(value)
@@ -267,21 +306,19 @@ class Inventory:
             look = look_at(run, self._variables, INSTANCES_MAX)
             first, on_stack = self._variables is None, {k for k in look.values if type(k[0]) is str}
             self._forget_if_outdated(look)
+            near = len(look.values)
             reach = Reach(look, None if anew else self._visits)
             reach.search({**run.training.objects, **run.training.optimizers})
             self._libraries = self._libraries or LibraryObjects(look, VALUES_MAX)
             has_all = self._libraries.add_to(look)
-            found = _Entries(look, run, Runs(once=True) if anew else self._digests)
-            readings = found.walker.of_each(one.value for one in found.entries)
-            readings += Walker(found.skipped, _DATA_BUDGET).of_each(one.value for one in found.data)
+            found = _Entries(look, run, Runs(once=True) if anew else self._digests, near)
             if first:
                 self._variables = on_stack
                 self._read_program({**look.modules, **reach.modules})
                 self._find_generators(look, run, found.walker.generators)
-            state = list(_split(Entry("session.state", Role.STATE, run.user), 0))
             states = (state_holder(one.value) for one in self._generators)
-            readings += Walker((), _BUDGET).of_each([*(one.value for one in state), *states])
-        entries = [*found.entries, *found.data, *state, *self._generators]
+            readings = [*found.readings, *Walker((), _BUDGET).of_each(states)]
+        entries = [*found.entries, *self._generators]
         entries += [entry for entry, _ in self._constants]
         readings += [reading for _, reading in self._constants]
         labelled = [(entry.label, now) for entry, now in zip(entries, readings, strict=True)]
@@ -292,8 +329,10 @@ class Inventory:
         rows: list[_Row | bytes] = list(read)
         for position, packed in reversed(found.unchanged.items()):
             rows.insert(position, packed)
-        complete = reach.complete and has_all and found.complete
-        return Taken(look, reach.modules, entries, readings, complete), Pending(rows, complete)
+        left_out = [*found.left_out, *look.left_out]
+        complete = reach.complete and has_all and not left_out
+        taken = Taken(look, reach.modules, entries, readings, complete, left_out)
+        return taken, Pending(rows, complete)
 
     def _forget_if_outdated(self, look: Look) -> None:
         """Drop the cached results if the kept names or the script's modules may have changed."""
@@ -367,8 +406,8 @@ def _split(entry: Entry, depth: int) -> Iterator[Entry]:
         keys = list(dict.keys(value)) if count <= _SPLIT_KEYS_MAX else []
         if keys and all(type(key) is str for key in keys):
             yield Entry(entry.label, entry.role, sorted(keys), entry.key, entry.item)
-            for key, part in zip(keys, inside, strict=False):
-                step = f"[{key!r}]"
+            for position, (key, part) in enumerate(zip(keys, inside, strict=False)):
+                step = subscript(key, position)
                 inner = Entry(entry.label + step, entry.role, part, entry.key, entry.item + step)
                 yield from _split(inner, depth + 1)
             return

@@ -31,6 +31,13 @@ class ValuesResult:
     incomplete: str = ""  # why that was not all
     logged: Sequence[str] = ()  # lost values that reach only logs
     entries: Sequence[str] = ()  # of recovery.keep
+    left_out: Sequence[str] = ()  # what was not examined, because the inventory's work is limited
+
+    @property
+    def about_left_out(self) -> str:
+        """A clause that names what was not examined, or ""."""
+        names = _listed(self.left_out)
+        return names and f"the inventory has no room for all of {names} on rank {self.rank}"
 
     @property
     def about_logs(self) -> str:
@@ -40,6 +47,10 @@ class ValuesResult:
     def with_steps(self, steps: RestartCheck, *, compared: bool) -> RestartCheck:
         """Combine with ``steps``; ``compared``: it rests on a repeated step, even if unchecked."""
         check = self._combined(steps, compared=compared)
+        is_same = check.outcome in (CheckOutcome.EXACT, CheckOutcome.CLOSE)
+        if is_same and self.left_out:  # only the repeated step has shown that
+            caveat = f"Later steps may differ, because {self.about_left_out}"
+            check = replace(check, remedy=". ".join(filter(None, [check.remedy, caveat])))
         is_alarm = check.outcome is CheckOutcome.DIFFERS
         return check if is_alarm or check.remedy else replace(check, remedy=self.about_logs)
 
@@ -76,8 +87,8 @@ class ValuesResult:
             return replace(check, conclusive=steps.conclusive or bool(unknown))
         if compared:
             return steps
-        if self.incomplete:
-            return replace(steps, reason=f"{steps.reason}, and {self.incomplete}")
+        if incomplete := self.about_left_out or self.incomplete:
+            return replace(steps, reason=f"{steps.reason}, and {incomplete}")
         reason = f"the restored state and {self.count} other values are the same"
         return replace(steps, outcome=CheckOutcome.EXACT, reason=reason)
 

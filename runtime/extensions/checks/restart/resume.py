@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -20,7 +20,10 @@ from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.checks.restart.inventory import (
     VERSION,
     Inventory,
+    Stored,
+    Taken,
     label_digest,
+    short_digest,
     stored_entries,
 )
 from ftrain.runtime.extensions.checks.restart.lost_values import Suspect, Suspects, restored_numbers
@@ -29,6 +32,7 @@ from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.optimizer_state import first_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.values.objects import has_met_installed_module
 from ftrain.runtime.state.values.walker import Budget, Reading, Walker
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import StepObserver
@@ -36,6 +40,8 @@ from ftrain.runtime.step.observers.views import StepView
 
 _NO_INVENTORY = "the restored state has no inventory of the script's values"
 _TOO_MANY = "the script has more values than an inventory holds"
+_OTHER_LIBRARIES = "an earlier release has taken an installed library for the script's own code"
+_UNLIMITED_VERSION = 1  # of inventories: the same labels, and mostly the same digests
 _ENTRY_BYTES = 128  # around the entries of an inventory, at most
 _OVERWRITTEN = "do that before the Session is made, or only `if session.step == 0:`"
 
@@ -127,9 +133,12 @@ class ResumeObserver(StepObserver):
         self._suspects = list(self._overwritten())
         if not run.step:
             self._first = replace(self._first, incomplete="the job has started again from step 0")
-        if saved is None or saved["step"] != run.step or saved.get("version") != VERSION:
+        if saved is None or saved["step"] != run.step:
+            return
+        if saved.get("version") not in (_UNLIMITED_VERSION, VERSION):
             return
         stored = stored_entries(saved["entries"])
+        incomplete, left_out = _not_examined(taken, stored, saved)
         for entry in (one for one in taken.entries if self._is_loaded_state(one.value)):
             stored.pop(label_digest(entry.label), None)
         if saved.get("rewound"):
@@ -147,10 +156,9 @@ class ResumeObserver(StepObserver):
             resized=resized,
         )
         self._suspects += found
-        incomplete = "" if taken.complete and saved["complete"] else _TOO_MANY
         entries = self._generation.environment.config.recovery.keep
         self._first = ValuesResult(
-            run.training.rank, (), len(stored), incomplete, found.logged, entries
+            run.training.rank, (), len(stored), incomplete, found.logged, entries, left_out
         )
         self._same_job = not (later or resized)
 
@@ -171,6 +179,11 @@ class ResumeObserver(StepObserver):
             taken = _inventories[self._run].take(self._run)
             pairs = zip(taken.entries, taken.readings, strict=True)
             readings = {one.label: now for one, now in pairs if one.label in labels}
+            unread = labels.intersection(taken.left_out)  # the step may have excused these
+            self._suspects = [
+                replace(one, if_unused=Severity.UNKNOWN) if one.label in unread else one
+                for one in self._suspects
+            ]
         found = (one.after_step(readings.get(one.label)) for one in self._suspects)
         self.values = self._result([one for one in found if one is not None])
         self._values_compared(self.values)
@@ -193,8 +206,31 @@ class ResumeObserver(StepObserver):
         elif check.outcome is CheckOutcome.UNCHECKED and values.notes:
             remedy = check.remedy and f". {check.remedy}"
             self._lifecycle.warn(f"the resumed run may differ: {check.reason}{remedy}")
+        elif values.left_out:
+            self._lifecycle.warn(f"the resumed run is not fully checked: {values.about_left_out}")
         elif values.logged:
             self._lifecycle.warn(f"the training state is restored. {values.about_logs}")
+
+
+def _not_examined(
+    taken: Taken, stored: dict[int, Stored], saved: Mapping[str, Any]
+) -> tuple[str, list[str]]:
+    """Why not all values can be compared, and the names of those that a limit has left out.
+
+    It removes from ``stored`` what an earlier release may have read in another way.
+    """
+    why = "" if taken.complete and saved["complete"] else _TOO_MANY
+    is_earlier = saved["version"] == _UNLIMITED_VERSION
+    if is_earlier and has_met_installed_module():
+        why = why or _OTHER_LIBRARIES
+    labels = list(taken.left_out)
+    for entry, now in zip(taken.entries, taken.readings, strict=True) if why else ():
+        then = stored.get(key := label_digest(entry.label))
+        if then is None:
+            labels += [] if saved["complete"] else [entry.label]
+        elif is_earlier and now.has_objects and then.digest != short_digest(now):
+            del stored[key]  # that search may have skipped other objects
+    return why, [label.removeprefix("__main__:") for label in labels]
 
 
 def _registered_state(run: RunState) -> dict[tuple[Severity, str], Reading]:

@@ -69,6 +69,7 @@ _RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epoch
 _COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
 _END_STEP: Name = (".", "end_step")
 _ITEMS_MAX = 4096  # among which the holders of an object are searched, in one value
+_SCANNED_MAX = 1 << 19  # items of all values; each value gets at most half of what is left
 
 
 class ScriptAnalysis:
@@ -147,15 +148,18 @@ class ScriptAnalysis:
     def _holders(self) -> dict[int, list[Key]]:
         """For each owner's id, the values that are the owner, contain it, or are bound to it."""
         found: dict[int, list[Key]] = defaultdict(list)
+        scanned = 0
         for key, value in self.look.values.items():
             pending = [] if is_atom(value) else [value]
+            stop = (scanned + _SCANNED_MAX) // 2
             for one in pending:
                 if id(one) in self.look.owners:
                     found[id(one)].append(key)
-                elif len(pending) < _ITEMS_MAX:
+                elif len(pending) < _ITEMS_MAX and scanned < stop:
                     is_bound = type(one) is MethodType or type(one) is partial
                     inside = parts_of_code(one).values() if is_bound else items(one, _ITEMS_MAX)[1]
                     pending += (part for part in inside if not is_atom(part))
+                    scanned += len(inside)
         return found
 
     # ---- code that runs beside the loop

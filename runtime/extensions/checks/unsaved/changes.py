@@ -45,6 +45,8 @@ class ChangeWatch:
         pairs = zip(self._first, self._walkers[: 1 + thorough], strict=False)
         readings = [(first, walker.of(value)) for first, walker in pairs]
         first, now = readings[0]
+        if any(old.left_out or new.left_out for old, new in readings):
+            return True  # a value that can't be watched has to be saved
         self.sample = _joined(now)
         if self._pending is None or self._pending.ready:
             readings += [(first, self._pending)] if self._pending is not None else []

@@ -124,7 +124,9 @@ def _read(look: Look, run: RunState) -> dict[Key, Reading]:
     """Read the values, except what is saved under another name, such as a parameter's view."""
     storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
     restored = look.saved | look.data | look.user
-    walker = Walker(restored, ignored=lambda one: storage_of(one) in storages())
+    walker = Walker(
+        restored, ignored=lambda one: storage_of(one) in storages(), allowance=look.allowance()
+    )
     values = {
         key: value for key, value in (look.values | look.held).items() if not is_metric(value)
     }

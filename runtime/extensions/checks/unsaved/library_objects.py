@@ -25,6 +25,7 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.values.objects import (
     CONTAINERS,
     GENERATORS,
+    PARTS_MAX,
     attributes,
     class_name,
     classes,
@@ -34,6 +35,7 @@ from ftrain.runtime.state.values.objects import (
     is_scripts,
     items,
     module_of,
+    subscript,
 )
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
@@ -51,6 +53,7 @@ _SET_BY_SAVING = {  # save_pretrained() writes them to a config
 }
 _CONTAINER_MAX = 64  # items; a larger container is read as one value
 _DEPTH_MAX = 4
+_PARTS_PER_VALUE = 4  # of the limit: containers and the script's objects add no values
 _CLASSES_MAX = 1024
 
 
@@ -71,6 +74,7 @@ class LibraryObjects:
     def add_to(self, look: Look) -> bool:
         """Add the objects' attributes to ``look``; returns whether all fit within the limit."""
         seen: set[int] = set()
+        self._parts_left = _PARTS_PER_VALUE * self._limit
         for reference, label, name in self._places:
             if (layer := reference()) is None or id(value := vars(layer).get(name)) in seen:
                 continue
@@ -78,17 +82,25 @@ class LibraryObjects:
             if not (is_read or (id(layer), name) in KEPT.names):
                 path = f"{class_name(type(layer))}.{name}"
                 self._add(look, f"{label}.{name}", HeldObject(value, layer, name, path), seen, 0)
-        return len(look.held) <= self._limit
+        return self._has_room(look)
+
+    def _has_room(self, look: Look) -> bool:
+        return len(look.held) <= self._limit and self._parts_left >= 0
 
     def _add(self, look: Look, label: str, one: HeldObject, seen: set[int], depth: int) -> None:
         key, kind = id(one.value), type(one.value)
-        if key in seen or look.is_restored(one.value) or len(look.held) > self._limit:
+        if key in seen or look.is_restored(one.value):
+            return
+        if not self._has_room(look):
+            look.left_out.append(one.path)
             return
         seen.add(key)
         is_object = self._is_holder(one.value)
         has_entries = is_object and not (key in look.owners and is_scripts(module_of(kind)))
         look.held_objects[label] = one
-        for step, name, part in _parts(one.value, is_object=is_object):
+        parts = list(_attributes(look, one) if is_object else _items(one.value))
+        self._parts_left -= len(parts)
+        for step, name, part in parts:
             if (key, name) in KEPT.names or (key, name) in look.covered:
                 continue
             if not is_atom(part) and depth < _DEPTH_MAX and self._leads_to_holder(part):
@@ -103,7 +115,8 @@ class LibraryObjects:
         if is_atom(value) or self._is_holder(value):
             return not is_atom(value)
         count, inside = items(value, _CONTAINER_MAX)
-        return count <= _CONTAINER_MAX and any(map(self._is_holder, inside))
+        one_of_each_class = dict(zip(map(id, map(type, inside)), inside, strict=True)).values()
+        return count <= _CONTAINER_MAX and any(map(self._is_holder, one_of_each_class))
 
     def _is_holder(self, value: Any) -> bool:
         if id(kind := type(value)) not in self._kinds:
@@ -125,15 +138,19 @@ def _has_plain_instances(kind: type) -> bool:
     return not (is_other or is_loader(kind) or defines(kind, "__next__"))
 
 
-def _parts(value: Any, *, is_object: bool) -> Iterator[tuple[str, str, Any]]:
-    """The attributes or items of ``value``, as (access expression, attribute name or "", part)."""
-    if is_object:
-        skipped = _SET_BY_SAVING.get(module_of(type(value)).partition(".")[0], ())
-        return ((f".{k}", k, part) for k, part in attributes(value).items() if k not in skipped)
+def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
+    """An object's attributes, as (access expression, name, part)."""
+    skipped = _SET_BY_SAVING.get(module_of(type(one.value)).partition(".")[0], ())
+    found = look.first_parts(attributes(one.value, PARTS_MAX + 1), one.path)
+    return ((f".{k}", k, part) for k, part in found.items() if k not in skipped)
+
+
+def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
+    """A container's items, as (access expression, "", part)."""
     count, inside = items(value, _CONTAINER_MAX)
     keys: Any = list(dict.keys(value)) if issubclass(type(value), dict) else range(count)
     pairs = () if issubclass(type(value), set | frozenset) else zip(keys, inside, strict=False)
-    return ((f"[{key!r}]", "", part) for key, part in pairs if is_atom(key))
+    return ((subscript(k, at), "", part) for at, (k, part) in enumerate(pairs) if is_atom(k))
 
 
 def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:

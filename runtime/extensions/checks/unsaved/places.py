@@ -23,7 +23,13 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.nested import is_plain_class
 from ftrain.runtime.state.sharding import is_dtensor, reshard
-from ftrain.runtime.state.values.objects import attributes, classes, defines, is_scripts, module_of
+from ftrain.runtime.state.values.objects import (
+    attributes,
+    classes,
+    defines,
+    is_outside_site_packages,
+    module_of,
+)
 from ftrain.runtime.state.values.walker import ATOMS, MODULE_ATTRIBUTES
 
 _DEPTH_MAX = 3
@@ -115,7 +121,7 @@ class Search:
         left_out = self._left_out if holder is self._owner else ()
         return [
             (name, value)
-            for name, value in islice(attributes(holder).items(), _ATTRIBUTES_MAX)
+            for name, value in islice(attributes(holder, _ATTRIBUTES_MAX).items(), _ATTRIBUTES_MAX)
             if not (name in skipped or name in left_out or (id(holder), name) in KEPT.names)
             if not (callable(value) and defines(type(holder), name))  # a patched method
         ]
@@ -149,7 +155,8 @@ class Search:
             return None
         if defines(kind, "state_dict") and defines(kind, "load_state_dict"):
             return Kind.STATEFUL
-        own = is_scripts(module_of(kind)) or module_of(kind).partition(".")[0] in self._packages
+        module = module_of(kind)
+        own = is_outside_site_packages(module) or module.partition(".")[0] in self._packages
         is_holder = own and is_plain_class(kind) and not defines(kind, "__enter__")
         return Kind.HOLDER if is_holder or is_record(kind) else Kind.VALUE
 

@@ -25,6 +25,7 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.values.objects import (
     CONTAINERS,
     GENERATORS,
+    PARTS_MAX,
     attributes,
     class_name,
     classes,
@@ -34,6 +35,7 @@ from ftrain.runtime.state.values.objects import (
     items,
     module_of,
     packages_of,
+    subscript,
 )
 from ftrain.runtime.state.values.walker import (
     CODE,
@@ -60,6 +62,8 @@ from ftrain.runtime.state.values.watch import (
 )
 
 VALUES_MAX = 8192
+_PARTS_SEEN_MAX = 1 << 17  # items and attributes that a search looks at
+_PARTS_PER_VISIT = 4  # what a visit itself costs
 _CONTAINER_MAX = 64  # items; a larger container is read as one value
 _DEPTH_MAX = 8
 _HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
@@ -91,6 +95,7 @@ class Visits:
     known: set[object]  # those that were
     added: set[object]
     objects: int  # how many of those are the ids of objects
+    parts: int  # that they have looked at
     places: list[_Place]
     queued: list[int]
     keys: list[Key]
@@ -115,6 +120,7 @@ class Reach:
         # Ids of objects, names of modules, and the functions on the stack, each in a tuple.
         self._seen: set[object] = {*look.owners, *KEPT.held()}
         self._objects = len(self._seen)
+        self._parts = 0  # that the visits have looked at
         self._seen |= {*look.saved, *((loop.scope,) for loop in look.loops)}
         self._seen |= {loop.scope.partition(":")[0] for loop in look.loops}
         self._asked: dict[object, bool] = {}  # since the last run began, with the first answer
@@ -143,28 +149,31 @@ class Reach:
                 start += self._replay(*found)
             else:
                 start = self._visit_from(start)
+        if not self.complete:
+            look.left_out += (place[-1] for place in self._places[start:] if place[-1])
 
     @property
     def objects(self) -> list[Any]:
         """All that the search has led to."""
         return self._queue
 
-    def _has_room(self, values: int = 0, objects: int = 0) -> bool:
+    def _has_room(self, values: int = 0, objects: int = 0, parts: int = 0) -> bool:
         fits = len(self._look.values) + values <= VALUES_MAX
+        fits = fits and self._parts + parts <= _PARTS_SEEN_MAX
         return fits and self._objects + objects <= 4 * VALUES_MAX
 
     # ---- visits of earlier searches
 
     def _holds(self, run: Run[Visits]) -> bool:
         then = run.result
-        return (
-            self._has_room(len(then.keys), then.objects) and then.asked & self._seen == then.known
-        )
+        fits = self._has_room(len(then.keys), then.objects, then.parts)
+        return fits and then.asked & self._seen == then.known
 
     def _replay(self, run: Run[Visits], parts: list[Any]) -> int:
         then, look = run.result, self._look
         self._seen |= then.added
         self._objects += then.objects
+        self._parts += then.parts
         self._places += then.places
         self._queue += map(parts.__getitem__, then.queued)
         look.values.update(zip(then.keys, map(parts.__getitem__, then.values), strict=True))
@@ -178,12 +187,15 @@ class Reach:
         stop = self._runs.extent(places, start, lambda at: self._way(queue[at]) is not _Way.LAYERS)
         watch = self._watch(queue[start:stop]) if stop > start else None
         queued, values, owners, self._asked = len(queue), len(look.values), len(look.owners), {}
+        parts_before, left_out = self._parts, len(look.left_out)
         for at in range(start, stop := max(stop, start + 1)):
             if not self._has_room():
                 self.complete = False
                 return at
             self._visit(Owner(queue[at], False, *places[at][2:]), places[at][1])
-        if watch is None or (parts := watch.parts(queue[start:stop])) is None:
+        if watch is None or len(look.left_out) > left_out:
+            return stop
+        if (parts := watch.parts(queue[start:stop])) is None:
             return stop
         known = {key for key, seen in self._asked.items() if seen}
         keys, where = _since(look.values, values), {id(one): at for at, one in enumerate(parts)}
@@ -194,6 +206,7 @@ class Reach:
                 known=known,
                 added=(self._asked.keys() & self._seen) - known,
                 objects=len(queue) - queued,
+                parts=self._parts - parts_before,
                 places=places[queued:],
                 queued=[where[id(one)] for one in queue[queued:]],
                 keys=keys,
@@ -229,6 +242,8 @@ class Reach:
                 continue
             namespaces.add(id(variables))
             if (module := str(variables.get("__name__"))) not in self._seen and is_scripts(module):
+                if len(variables) > PARTS_MAX:
+                    return None
                 views[id(variables)].update(DICT_VIEWS)
                 for one in list(variables.values()):
                     if type(one) is MethodType:
@@ -281,12 +296,15 @@ class Reach:
 
     def _visit(self, owner: Owner, depth: int) -> None:
         value, way = owner.value, self._way(owner.value)
+        self._parts += _PARTS_PER_VISIT
         if way is _Way.ITEMS:
             count, inside = items(value, _CONTAINER_MAX)
             keys: Any = dict.keys(value) if issubclass(type(value), dict) else range(count)
-            for key, part in zip(keys, inside, strict=False) if count <= _CONTAINER_MAX else ():
+            inside = inside if count <= _CONTAINER_MAX else []
+            self._parts += len(inside)
+            for position, (key, part) in enumerate(zip(keys, inside, strict=False)):
                 if self._way(part) is not _Way.NOWHERE and is_atom(key):
-                    self._add_part(owner, f"[{key!r}]", part, depth + 1)
+                    self._add_part(owner, subscript(key, position), part, depth + 1)
         elif way is _Way.THROUGH:
             self._through(owner, depth + 1)
         elif way is _Way.CODE:
@@ -295,18 +313,26 @@ class Reach:
             self._globals(globals_of(value))
         elif way is _Way.LAYERS:
             self._add_hooks(value, owner.label)
-            for name, layer in vars(value).get("_modules", {}).items():
+            for name, layer in self._first(vars(value).get("_modules", {}), owner.label):
                 self._add_part(owner, f".{name}", layer, depth)
         if way is _Way.ATTRIBUTES or (way is _Way.LAYERS and _is_scripts_class(type(value))):
             self._add_class(type(value))
-            for name, part in self._look.add_owner(owner):
+            added = self._look.add_owner(owner)
+            self._parts += len(added)
+            for name, part in added:
                 self._add_part(owner, f".{name}", part, depth + 1)
+
+    def _first(self, parts: Mapping[str, Any], label: str) -> Collection[tuple[str, Any]]:
+        """The parts that one visit may look at."""
+        first = self._look.first_parts(parts, label)
+        self._parts += len(first)
+        return first.items()
 
     def _through(self, owner: Owner, depth: int) -> None:
         if id(owner.value) not in self._look.owners and "ftrain" not in packages_of(
             type(owner.value)
         ):
-            for name, part in attributes(owner.value).items():
+            for name, part in self._first(attributes(owner.value, PARTS_MAX + 1), owner.label):
                 self._add_part(owner, f".{name}", part, depth)
 
     def _code(self, owner: Owner, depth: int) -> None:
@@ -319,7 +345,7 @@ class Reach:
             name = class_name(value)
             owner = Owner(value, False, None, name, None, f"{module_of(value)}:class {name}")
         home = closure_scope(value) if is_function else id(value)
-        for name, part in parts_of_code(value).items():
+        for name, part in self._first(parts_of_code(value), owner.label):
             if (id(value), name) in KEPT.names or (home, name) in KEPT.names:
                 continue
             if type(part) is Globals:
@@ -338,7 +364,7 @@ class Reach:
         self.modules[module] = variables
         homes = module, id(sys.modules.get(module))
         kept = {name for home, name in KEPT.names if home in homes}
-        for name, value in list(variables.items()):
+        for name, value in self._first(variables, module):
             if not name.startswith("__") and name not in kept:
                 self._add(value, 1, (module, name), name, None, f"{module}:{name}")
                 if not (_is_code(value) and code_name(value) in (name, "")):

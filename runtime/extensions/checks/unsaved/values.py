@@ -21,6 +21,7 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.values.objects import (
+    PARTS_MAX,
     attributes,
     class_name,
     classes,
@@ -32,6 +33,7 @@ from ftrain.runtime.state.values.objects import (
     packages_of,
 )
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
+from ftrain.runtime.state.values.work import Allowance
 
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
@@ -39,6 +41,9 @@ _FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch
 _FRAMEWORKS |= {"lightning_fabric", "transformer_engine", *PACKAGES, *sys.stdlib_module_names}
 _TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
 INSTANCES_MAX = 256  # of one class, in an inventory
+_VALUES_MAX = 16384  # of a look, after which it takes no further object's attributes
+_UNITS = 1 << 15  # of work, for reading the values of a look
+_UNITS_PER_LAYER = 32  # more, which suffices for about four unregistered copies of the models
 _ITEMS_MAX = 256  # of one container of registered objects
 _DATA_ITEMS_MAX = 32  # of one container in the data
 
@@ -96,6 +101,17 @@ class Look:
     layers: list[Module] = field(default_factory=list)  # all of the registered models
     loader: Any = None
     has_trainer: bool = False
+    left_out: list[str] = field(default_factory=list)  # labels of what a limit has cut short
+
+    def allowance(self) -> Allowance:
+        """The work that reading the values may take.  Of the script, only the models raise it."""
+        return Allowance(_UNITS + _UNITS_PER_LAYER * len(self.layers))
+
+    def first_parts(self, parts: Mapping[str, Any], label: str) -> dict[str, Any]:
+        """As many attributes or variables as one object may add.  More are noted as left out."""
+        if len(parts) > PARTS_MAX:
+            self.left_out.append(label)
+        return dict(islice(parts.items(), PARTS_MAX))
 
     def is_restored(self, value: object) -> bool:
         """Whether a restore sets this object."""
@@ -108,9 +124,9 @@ class Look:
         for name in map(module_of, own_classes(kind)):
             if name in sys.modules and name not in self.modules:
                 self.modules[name] = globals_of(sys.modules[name])
-        found = attributes(owner.value)
+        found = self.first_parts(attributes(owner.value, PARTS_MAX + 1), owner.label)
         if issubclass(kind, Module):
-            self.models.update(found["_modules"])
+            self.models.update(islice(found["_modules"], PARTS_MAX))
             found = {k: value for k, value in found.items() if not is_gathered_weight(value)}
             found |= {k: found["_buffers"].get(k) for k in found["_non_persistent_buffers_set"]}
         skipped = _TORCHS if issubclass(kind, Module | torch.optim.Optimizer) else ()
@@ -183,7 +199,9 @@ def _variables(look: Look) -> Iterator[tuple[tuple[str, str], Any]]:
         module, code = str(frame.f_globals.get("__name__")), frame.f_code
         if module.partition(".")[0] in _FRAMEWORKS:
             continue
-        scopes = {} if module in look.modules else {module: dict(frame.f_globals)}
+        scopes = {}
+        if module not in look.modules:
+            scopes[module] = look.first_parts(frame.f_globals, module)
         look.modules[module], scope = frame.f_globals, module
         if code.co_flags & inspect.CO_OPTIMIZED:
             scopes = {(scope := f"{module}:{code.co_qualname}"): local_variables(frame), **scopes}
@@ -203,6 +221,9 @@ def _add_owners(look: Look, pending: list[Owner], instances: int) -> None:
             continue
         if not (owner.path or own_classes(kind) or is_plain(owner.value)):
             continue
+        if len(look.values) > _VALUES_MAX:
+            look.left_out.append(owner.label)
+            return
         for name, value in look.add_owner(owner):
             if owner.parent is None and is_plain(value) and not look.is_restored(value):
                 path, label = owner.path and f"{owner.path}.{name}", f"{owner.label}.{name}"
@@ -275,4 +296,4 @@ def _inside(root: object) -> set[int]:
 def _parts(value: object) -> Iterable[Any]:
     kind = type(value)
     skipped = issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict
-    return () if skipped else islice(attributes(value).values(), _ITEMS_MAX)
+    return () if skipped else islice(attributes(value, _ITEMS_MAX).values(), _ITEMS_MAX)
