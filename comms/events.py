@@ -55,16 +55,26 @@ class EventLog:
         """Append both clocks' time, ``kind`` and ``fields`` (JSON values, dataclasses, paths)."""
         if self.on_write is not None:
             self.on_write(kind, fields)
+        line = self.encode(kind, fields)
+        if self._queue is None:
+            self._store(line)
+        elif not self._queue.submit(partial(self._store, line), len(line)):
+            self.lost += 1
+
+    def encode(self, kind: str, fields: dict[str, Any]) -> bytes:
+        """The line that :meth:`write` would append now."""
         stamp = {
             "wall_s": self._clock.wall_s(),
             "monotonic_ns": self._clock.monotonic_ns(),
             "kind": kind,
         }
-        line = msgspec.json.encode(stamp | fields | stamp, enc_hook=str) + b"\n"
-        if self._queue is None:
-            self._store(line)
-        elif not self._queue.submit(partial(self._store, line), len(line)):
-            self.lost += 1
+        return msgspec.json.encode(stamp | fields | stamp, enc_hook=str) + b"\n"
+
+    def store_lines(self, lines: list[bytes]) -> None:
+        """Append lines from :meth:`encode`.  With a queue, only its thread may call this."""
+        joined = b"".join(lines)
+        for part in [joined] if len(joined) <= self._bytes_full // 4 else lines:
+            self._store(part)
 
     def close(self) -> None:
         """Close the file; later events are counted as lost."""

@@ -16,7 +16,7 @@ from dataclasses import astuple, dataclass, replace
 import msgspec
 
 from ftrain.comms.protocol.messages import RestartCheck, VersionId
-from ftrain.comms.telemetry import FILE_BYTES, PAGE_BYTES
+from ftrain.comms.telemetry import FILE_BYTES, PAGE_BYTES, STEP_RECORDS_AT
 
 STEPS_KEPT = 1 << 16
 SAMPLE_SMALL_BYTES_MAX = 2 * 1024 * 1024
@@ -27,7 +27,7 @@ _STEP = struct.Struct("<5q?Qd3Q")  # after the tag: the writer, and a StepFinger
 _STATE = struct.Struct("<5qQ3q")  # after the tag: writer, layout, serial number, two lengths
 _STEP_BYTES = _TAG.size + -(-_STEP.size // _TAG.size) * _TAG.size
 _STATES_AT = _RESULT_BYTES + STEPS_KEPT * _STEP_BYTES
-_STATE_BYTES = (FILE_BYTES - PAGE_BYTES - _STATES_AT) // _STATES_KEPT // 4096 * 4096
+_STATE_BYTES = (STEP_RECORDS_AT - PAGE_BYTES - _STATES_AT) // _STATES_KEPT // 4096 * 4096
 
 
 @dataclass(slots=True)

@@ -6,8 +6,8 @@ sees half a word; nothing here waits for anybody.  Times are CLOCK_MONOTONIC nan
 
 The page is 64 KiB: the words below take its first 2 KiB, the boundary ring the next 2 KiB; the
 rest holds the tables of ``comms/rank_tables.py``.  In the file, the records of
-``comms/fingerprints.py`` follow it.  A rank appends its Python stack to those when the agent sends
-it ``STACK_FILE_SIGNAL``.
+``comms/fingerprints.py`` follow it, and from ``STEP_RECORDS_AT`` on the newest step records.  A
+rank appends its Python stack to those when the agent sends it ``STACK_FILE_SIGNAL``.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from ftrain.comms.syscalls import memfd_create
 
 PAGE_BYTES = 64 * 1024
 FILE_BYTES = 24 * 1024 * 1024  # only what is written takes memory
+STEP_RECORDS_AT = FILE_BYTES - 512 * 1024
 STACK_FILE_SIGNAL = signal.SIGRTMIN + 2
 WEIGHT_ONE = 2**53
 _MAGIC = 0x3147455441525446  # "FTRATEG1"

@@ -66,7 +66,9 @@ class Generation:
             backend.epoch,
             backend.events_bytes_max,
             background=environment.context is not None,
+            telemetry_fd=environment.context.telemetry_fd if environment.context else -1,
         )
+        self.polls.append(self.records.poll)
         self.records.on_loss = functools.partial(setattr, self.page, "loss")
         self.records.on_timed = functools.partial(_publish_step, self.page)
 
@@ -150,6 +152,7 @@ class Generation:
             self.write_if_asked(boundary, last=last)
         if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
             self.page[Word.KEPT_STEP] = boundary.step
+            self.records.before_snapshot(boundary.step)
         _unsaved = self.backend.unsaved
         return kept
 
@@ -164,6 +167,7 @@ class Generation:
         asked = last or page[Word.UPDATED_STEP] < page[Word.WRITE_STEP] <= step
         if asked and step > page[Word.WRITTEN_STEP] and isinstance(backend, SnapshotBackend):
             with self._writing():
+                self.records.before_snapshot(step)
                 written = backend.write_file(step, boundary.tensors, boundary.small)
             if written and not self.records.discarding:
                 page[Word.WRITTEN_STEP] = step

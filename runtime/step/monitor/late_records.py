@@ -1,8 +1,9 @@
 """Writes step records whose duration or values come from a GPU, without making the host wait.
 
 The values are copied to pinned memory behind the step's kernels, and a thread writes the record
-when they arrive.  Until then the rest of the record is in ``rank<r>.pending``: a rank may die with
-the step already in a snapshot, and its successor then writes the record without the GPU's values.
+when they arrive.  A rank may die before that, with the step already in a snapshot.  Its successor
+then writes the record without the GPU's values, from the agent's memory or else from
+``rank<r>.pending``.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ _Work = tuple[dict[str, Any], dict[str, torch.Tensor], StreamEvents, GpuDuration
 class LateRecords:
     """Calls ``write`` with each record, in their order and in another thread.
 
-    With a ``queue``, its thread writes the file of the pending records.
+    ``keep`` gets each record's line and ``t_ns`` at once.  Without it the lines go to the file of
+    the pending records, which the thread of a ``queue`` writes if there is one.
     """
 
     def __init__(
@@ -44,11 +46,15 @@ class LateRecords:
         log_path: Path,
         write: Callable[[dict[str, Any]], None],
         queue: FileQueue | None = None,
+        *,
+        keep: Callable[[bytes, int], None] | None = None,
     ) -> None:
         self._path, self._write = log_path.with_suffix(".pending"), write
         self._fd = -1
         self._queue = queue
-        self._on_file(self._open)
+        self._keep = keep
+        if keep is None:
+            self._on_file(self._open)
         self._work: SimpleQueue[_Work | None] = SimpleQueue()
         self._in_flight: deque[bytes] = deque()  # as lines of the log
         self._written = threading.Condition()
@@ -67,10 +73,15 @@ class LateRecords:
         copied = StreamEvents({*gpus_of(on_gpu.values()), *([duration.gpu] if duration else [])})
         record = msgspec.to_builtins(record, enc_hook=str)  # the script may reuse its lists
         stamp = {"wall_s": time.time(), "monotonic_ns": time.monotonic_ns(), "kind": "step"}
+        line = msgspec.json.encode(stamp | record | stamp) + b"\n"
         with self._written:
-            self._in_flight.append(msgspec.json.encode(stamp | record | stamp) + b"\n")
-            lines = b"".join(self._in_flight) + b"\n"  # older bytes may follow the empty line
-        self._on_file(lambda: os.pwrite(self._fd, lines, 0), len(lines))
+            self._in_flight.append(line)
+        if self._keep is not None:
+            self._keep(line, record["t_ns"])
+        else:
+            with self._written:
+                lines = b"".join(self._in_flight) + b"\n"  # older bytes may follow the empty line
+            self._on_file(lambda: os.pwrite(self._fd, lines, 0), len(lines))
         self._work.put((record, copies, copied, duration))
 
     def wait(self, timeout_s: float | None = None) -> bool:
@@ -83,6 +94,8 @@ class LateRecords:
         atexit.unregister(self.close)
         written = self.wait(FLUSH_TIMEOUT_S)
         self._work.put(None)
+        if self._keep is not None:
+            return
         self._on_file(lambda: os.close(self._fd))
         if written:
             self._on_file(self._path.unlink)
@@ -122,8 +135,14 @@ class LateRecords:
 def recover_pending(log_path: Path) -> None:
     """Append the records that a killed process had in flight, unless the log has them."""
     path = log_path.with_suffix(".pending")
-    with suppress(OSError, KeyError, *BAD_INPUT):
-        lines = list(takewhile(bool, path.read_bytes().split(b"\n")))
+    with suppress(OSError):
+        if append_missing(log_path, list(takewhile(bool, path.read_bytes().split(b"\n")))):
+            path.unlink()
+
+
+def append_missing(log_path: Path, lines: list[bytes]) -> bool:
+    """Append those of the records that are not at the log's end; returns whether that worked."""
+    try:
         with log_path.open("a+b") as log:
             log.seek(max(0, log.tell() - _TAIL_BYTES))
             tail = log.read()
@@ -133,4 +152,6 @@ def recover_pending(log_path: Path) -> None:
                 if f'"t_ns":{t_ns},'.encode() not in whole:
                     log.write(b"\n" * torn + line + b"\n")
                     torn = False
-        path.unlink()
+    except (OSError, KeyError, *BAD_INPUT):
+        return False
+    return True

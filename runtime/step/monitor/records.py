@@ -16,6 +16,7 @@ from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.events import EventLog
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 from ftrain.runtime.step.monitor.late_records import LateRecords, recover_pending
+from ftrain.runtime.step.monitor.record_batches import RecordBatches
 from ftrain.runtime.step.monitor.step_clock import GpuDuration
 
 _NUMBER = int, float
@@ -30,12 +31,19 @@ class StepRecords:
     boundary), ``step_s``, ``batch`` (data epoch, batch index, digest of its sample indices) and
     whatever ``Session.log`` was given.  Floats are written so that reading gives the same bits.
 
-    A step waits for its record, so that no snapshot is ahead of the records.  With ``background``
-    it does not wait for a stalled file system: the records are kept in memory meanwhile.
+    With ``background``, a thread writes them in batches, so that a step waits for no file system.
+    Until then they are in the file of ``telemetry_fd`` too, which outlives this process.
     """
 
     def __init__(
-        self, run_dir: str, rank: int, epoch: int, bytes_max: int, *, background: bool = False
+        self,
+        run_dir: str,
+        rank: int,
+        epoch: int,
+        bytes_max: int,
+        *,
+        background: bool = False,
+        telemetry_fd: int = -1,
     ) -> None:
         directory = Path(run_dir) / "steps"
         try:
@@ -53,11 +61,15 @@ class StepRecords:
         self._path = directory / f"rank{rank}.jsonl"
         recover_pending(self._path)
         self._queue = FileQueue("ftrain-steps") if background else None
-        if self._queue is not None:
-            atexit.register(self._queue.close, _EXIT_TIMEOUT_S)
         self._log = EventLog(self._path, bytes_max, queue=self._queue)
+        self._batches: RecordBatches | None = None
+        if self._queue is not None:
+            self._batches = RecordBatches(self._log, self._queue, directory, rank, telemetry_fd)
+            atexit.register(self._queue.close, _EXIT_TIMEOUT_S)
+            atexit.register(self._batches.submit)  # runs first
+        self._urgent_until = 0  # the records of the steps before this boundary join no later batch
         self._late: LateRecords | None = None
-        self._values_in_flight = False
+        self.values_in_flight = False  # the newest record waits, or has waited, for a GPU's values
         self.loss: tuple[int, float] | None = None  # the newest that was read: boundary, value
         self._epoch = epoch
         self._durations_s: list[float] = []
@@ -73,7 +85,8 @@ class StepRecords:
         gpu_duration: GpuDuration | None = None,
     ) -> None:
         """Write the record of one completed step, later if its duration or values are a GPU's."""
-        self.await_values()
+        if self.values_in_flight:
+            self.await_values()
         own = {
             "step": step,
             "epoch": self._epoch,
@@ -93,34 +106,64 @@ class StepRecords:
                 known[name] = plain(local)
         self._take_loss(step, known.get("loss"))
         if not on_gpu and gpu_duration is None:
-            self.flush()
-            self._write(known | own)
+            if self._late is not None:
+                self._late.wait()
+            self._write(known | own, keep=True)
             return
-        self._late = self._late or LateRecords(self._path, self._write_late, self._queue)
+        if self._late is None:
+            keep = self._batches.keep if self._batches is not None else None
+            self._late = LateRecords(self._path, self._write_late, self._queue, keep=keep)
         self._late.submit(known | own, on_gpu, gpu_duration)
-        self._values_in_flight = bool(on_gpu)
+        self.values_in_flight = bool(on_gpu)
 
     def await_values(self) -> None:
         """Wait until the logged values are read.  Without any on a GPU, it does not wait."""
-        if self._values_in_flight:
-            self.flush()
+        if self.values_in_flight and self._late is not None:
+            self._late.wait()
 
     def flush(self, timeout_s: float | None = None) -> None:
         """Wait until the newest record is written."""
         if self._late is not None:
             self._late.wait(timeout_s)
+        self._write_waiting()
+
+    def before_snapshot(self, step: int) -> None:
+        """Write the records up to boundary ``step``, those from a GPU as soon as they arrive.
+
+        The node's memory may be lost, and no later process would repeat their steps.
+        """
+        self._urgent_until = step
+        self._write_waiting()
+
+    def poll(self) -> None:
+        """In any thread, several times a second: write a batch when it is due."""
+        if (batches := self._batches) is not None:
+            batches.poll()
+
+    def _write_waiting(self) -> None:
+        if self._batches is not None and self._queue is not None:
+            self._batches.submit()
+            self._queue.wait_briefly()
 
     def _write_late(self, record: dict[str, Any]) -> None:
         if self.discarding:
             return
         if isinstance(value := record.get("loss"), torch.Tensor):  # else `step` has read it
             self._take_loss(record["step"], plain(value))
-        self._write({name: plain(value) for name, value in record.items()})
+        self._write({name: plain(value) for name, value in record.items()}, keep=False)
+        if record["step"] < self._urgent_until:
+            self._write_waiting()
 
-    def _write(self, record: dict[str, Any]) -> None:
+    def _write(self, record: dict[str, Any], *, keep: bool) -> None:
         if self.discarding:
             return
-        self._append("step", **record)
+        line = self._log.encode("step", record)
+        if (batches := self._batches) is None:
+            self._log.store_lines([line])
+        else:
+            if keep:
+                batches.keep(line, record["t_ns"])
+            batches.add(line, record["t_ns"])
         self.on_duration((record["step"], record["step_s"]))
         if record["batch"].get("skipped"):  # it says nothing about how long a step takes
             return
@@ -140,10 +183,9 @@ class StepRecords:
 
     def note(self, text: str) -> None:
         """Write something a reader of this rank's records should know."""
-        self._append("note", epoch=self._epoch, text=text, t_ns=time.monotonic_ns())
-
-    def _append(self, kind: str, /, **fields: object) -> None:
-        self._log.write(kind, **fields)
+        if self._batches is not None:
+            self._batches.submit()
+        self._log.write("note", epoch=self._epoch, text=text, t_ns=time.monotonic_ns())
         if self._queue is not None:
             self._queue.wait_briefly()
 
@@ -152,6 +194,10 @@ class StepRecords:
         if self._late is not None:
             self._late.close()
             self._late = None
+        batches, self._batches = self._batches, None
+        if batches is not None:
+            atexit.unregister(batches.submit)
+            batches.close(abandon=self.discarding)
         self._log.close()
         if self._queue is not None:
             self._queue.close(BRIEF_S)
@@ -160,6 +206,13 @@ class StepRecords:
 def is_on_gpu(value: Any) -> bool:
     """Whether the value can be read late.  Other tensor subclasses define their own reading."""
     return type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cuda
+
+
+def number_if_at_hand(value: Any) -> Any:
+    """The float in a plain scalar tensor that can be read without waiting; else ``value``."""
+    if type(value) is not torch.Tensor or is_on_gpu(value) or not value.is_cpu:
+        return value
+    return value.item() if value.is_floating_point() and not value.ndim else value
 
 
 def _local(value: Any) -> Any:
