@@ -207,6 +207,12 @@ class CostMeter:
         else:
             same.add(rest_s / update.steps, delay_s / update.steps)
 
+    def add_unmeasured(self, steps: int, seconds: float) -> None:
+        """Steps without a snapshot or a parity round have ended, and were only timed as a whole."""
+        self.seconds += seconds
+        if self._recent:
+            self.lost_s += steps * median(one.bookkeeping_s / one.steps for one in self._recent)
+
     def costs(self) -> Costs | None:
         """None until a snapshot has been measured."""
         if (snapshot := _typical(self._snapshot_costs)) is None:

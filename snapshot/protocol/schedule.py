@@ -181,6 +181,13 @@ class Timetable:
         """The schedule in force at boundary ``step``."""
         return next((one for one in reversed(self._schedules) if one.from_step <= step), None)
 
+    def next_event(self, step: int) -> int:
+        """The first boundary after ``step`` with a snapshot, or at which a schedule begins."""
+        if (schedule := self.at(step)) is None:
+            return step + 1
+        due = step + schedule.every - (step - schedule.from_step) % schedule.every
+        return min([due, *(one.from_step for one in self._schedules if one.from_step > step)])
+
     def is_due(self, previous: int, step: int) -> bool:
         """Whether a snapshot falls due after boundary ``previous`` and up to ``step``.
 

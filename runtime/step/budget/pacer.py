@@ -28,6 +28,8 @@ class Pacer:
         self._lag = ParityLag(self._config)
         self._previous: int | None = None  # the newest boundary that could have a snapshot
         self._lag_unchecked = False  # in the current update
+        self._quiet_steps = range(0)  # boundaries without a snapshot, as long as the status is:
+        self._quiet_status = client.schedule_status
 
     @property
     def parity_every(self) -> int:
@@ -42,11 +44,17 @@ class Pacer:
     def start_at(self, step: int) -> None:
         """Training starts or resumes at boundary ``step``."""
         self._previous = step
+        self._quiet_steps = range(0)
 
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
         if self.may_wait:
             self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
+        elif step in self._quiet_steps and not (last or self.every_update or self._has_news):
+            self._lag_unchecked = not copied_step_s
+            self._previous = step
+            return False
+        self._quiet_status = self.client.schedule_status
         while self.client.schedules:
             self.timetable.add(self.client.schedules.popleft())
         self._lag_unchecked = not (last or copied_step_s)
@@ -54,7 +62,22 @@ class Pacer:
         if self._previous is not None and step > self._previous:
             self.next_is_due = self.every_update or self.every <= step - self._previous
         self._previous = step
+        self._quiet_steps = range(step + 1, self._next_event(step))
         return due or last or self.every_update
+
+    @property
+    def _has_news(self) -> bool:
+        return self.client.schedule_status is not self._quiet_status or bool(self.client.schedules)
+
+    def _next_event(self, step: int) -> int:
+        """The first boundary after ``step`` that may get a snapshot, unless there is news."""
+        follows_schedule = self.schedule is not None and self.schedule.every > 1
+        if not follows_schedule or self._quiet_status.checkpoint_step >= 0:
+            return step + 1
+        found = self.timetable.next_event(step)
+        if self._checkpoints.enabled and (every := self._checkpoints.every_steps):
+            return min(found, step + every - step % every)
+        return found
 
     def _is_due(self, step: int, copied_step_s: float) -> bool:
         previous = step - 1 if self._previous is None else min(self._previous, step - 1)

@@ -1,4 +1,7 @@
-"""Measures each update for the overhead budget, and tells the snapshot manager and the agent."""
+"""Measures updates for the overhead budget, and tells the snapshot manager and the agent.
+
+Measuring has a cost of its own.  So between snapshots, only a sample of the updates is measured.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
 from ftrain.snapshot.protocol.costs import RECENT_UPDATES, CostMeter, Costs, Update
-from ftrain.snapshot.protocol.schedule import Wish
+from ftrain.snapshot.protocol.schedule import ScheduleStatus, Wish
 
 _REVIEW_EVERY_S = 0.2  # while snapshots are taken, or the schedule is not settled
 _REPEAT_WISH_S = 1.0  # and the time between other reviews
@@ -24,6 +27,8 @@ _LEAD_S, _LEAD_UPDATES = 0.5, 3  # for a new schedule to reach every rank
 _UPDATE_STEPS_MAX = 4096  # bounds the memory for a loop that calls no optimizer
 _SNAPSHOTS_MIN = 2  # measured before the first wish
 _WINDOW_S, _WINDOWS = 3.0, 20  # over which the cost of a fixed schedule is averaged
+_QUIET_UPDATES = 8  # measured after a snapshot or parity round, before sampling begins
+_GAP_UPDATES, _GAP_NS = 32, 30 * 10**9  # the longest gap between two measured updates
 
 
 @dataclass(slots=True)
@@ -36,6 +41,17 @@ class _PendingUpdate:
     nested: list[Stall] = field(default_factory=list)  # the stalls inside of that
     host_s: float = 0.0  # ftrain's work outside all those
     end_step: int = 0
+    measured: bool = True  # False: it stands for all updates of a gap
+
+
+@dataclass(frozen=True, slots=True)
+class _Gap:
+    """The updates between two measured ones.  Any news ends it early."""
+
+    first_step: int
+    end_step: int
+    end_ns: int
+    status: ScheduleStatus
 
 
 @observer(Order.COSTS, BUDGET)
@@ -61,6 +77,10 @@ class BudgetObserver(StepObserver):
         self._changed_step = 0  # from which the newest wish may be in force
         self._trial_over_step = math.inf  # from which no trial interval can be in force
         self._windows: deque[tuple[float, float, int]] = deque(maxlen=_WINDOWS)
+        self._quiet_updates = 0  # measured in a row
+        self._update_steps = 0  # of the update that has just been measured; else 0
+        self._gap: _Gap | None = None
+        self._mtbf = Mtbf(0, 0)  # at the newest review
 
     def loop_started(self) -> None:
         """Begin to measure, if there are snapshots."""
@@ -74,8 +94,13 @@ class BudgetObserver(StepObserver):
         """End the update, if the optimizer has stepped."""
         if (backend := self._backend) is None:
             return
+        if self._gap is not None:
+            if self._lifecycle.stepped or self._run.step >= self._gap.end_step + _UPDATE_STEPS_MAX:
+                self._end_gap(backend)
+            return
         update = self._open.update
         update.steps += 1
+        self._update_steps = 0
         before_s, self._waited_s = self._waited_s, self._run_queue.waited_s()
         update.delay_s += max(0.0, self._waited_s - before_s)
         if self._lifecycle.stepped or update.steps >= _UPDATE_STEPS_MAX:
@@ -86,11 +111,26 @@ class BudgetObserver(StepObserver):
         """Now and then, take in the updates that are timed, and review the intervals."""
         if (backend := self._backend) is None:
             return
+        if (gap := self._gap) is not None and backend.snapshots == self._snapshots:
+            over = self._run.step >= gap.end_step or now_ns >= gap.end_ns
+            news = backend.pacer.client.schedule_status is not gap.status
+            if over or news or self._page[Word.MTBF_S] < self._mtbf.any_s:
+                self._unmute("step_counted")
+            return
+        if gap is not None:
+            self._end_gap(backend)
         update = self._open.update
         if backend.snapshots > self._snapshots:
             self._snapshots, update.snapshot, update.capturing = backend.snapshots, True, True
+            self._quiet_updates = 0
+        announced = self._page[Word.OVERHEAD_PPM]
+        if self._quiet_updates >= _QUIET_UPDATES and (announced or self._config.snapshot.fixed):
+            # A review in a sampled update would count as a cost of every step.
+            if not self._update_steps:
+                return
+            self._begin_gap(backend, now_ns)
         since_s = now_ns / 1e9 - self._reviewed_s
-        if update.snapshot or since_s >= _REPEAT_WISH_S or not self._page[Word.OVERHEAD_PPM]:
+        if update.snapshot or since_s >= _REPEAT_WISH_S or not announced:
             self._measure()
             if since_s >= _REVIEW_EVERY_S:
                 self._reviewed_s = now_ns / 1e9
@@ -102,6 +142,8 @@ class BudgetObserver(StepObserver):
     def before_finish(self) -> None:
         """Report the last updates too."""
         if self._backend is not None:
+            if self._gap is not None:
+                self._end_gap(self._backend)
             self._measure()
 
     def close(self) -> None:
@@ -111,6 +153,24 @@ class BudgetObserver(StepObserver):
             self._lifecycle.time_bookkeeping(None)
             self._backend, self._generation.records.on_duration = None, lambda timed: None
             self._run_queue.close()
+
+    def _begin_gap(self, backend: SnapshotBackend, now_ns: int) -> None:
+        step, status = self._run.step, backend.pacer.client.schedule_status
+        self._gap = _Gap(step, step + _GAP_UPDATES * self._update_steps, now_ns + _GAP_NS, status)
+        self._open.measured = False
+        self._lifecycle.time_bookkeeping(None)
+        self._mute("step_counted")
+
+    def _end_gap(self, backend: SnapshotBackend) -> None:
+        assert self._gap is not None
+        gap = self._open
+        gap.update.steps = self._run.step - self._gap.first_step
+        self._gap = None
+        self._end_update(backend)
+        self._open.stalls += gap.stalls  # of a snapshot that has begun at this boundary
+        self._stalls = len(self._open.stalls)
+        self._waited_s = self._run_queue.waited_s()
+        self._unmute("step_counted")
 
     def _end_update(self, backend: SnapshotBackend) -> None:
         ended, status = self._open, backend.pacer.client.schedule_status
@@ -128,6 +188,9 @@ class BudgetObserver(StepObserver):
         update.parity = update.parity or status.parity_open or update.parity_rounds > 0
         self._rounds, self._parity_wait_s = status.parity_rounds, backend.pacer.parity_wait_s
         self._ended.append(ended)
+        self._update_steps = update.steps if ended.measured else 0
+        is_quiet = backend.quiet and not (update.capturing or update.parity)
+        self._quiet_updates = self._quiet_updates + 1 if is_quiet else 0
         capturing = not backend.quiet and backend.capturing
         self._begin_update(backend, Update(capturing=capturing, parity=status.parity_open))
 
@@ -147,15 +210,22 @@ class BudgetObserver(StepObserver):
             first = self._ended[0] if self._ended else self._open
             first.update.seconds += seconds
             if self._ended and step + 1 >= first.end_step:
-                first.update.blocked_s = _seconds(first.stalls)
-                first.update.bookkeeping_s = _fixed_cost_s(first)
-                self._meter.add(self._ended.popleft().update)
+                self._add(self._ended.popleft())
         self._page[Word.PROTECTION_NS] = int(self._meter.lost_s * 1e9)
+
+    def _add(self, ended: _PendingUpdate) -> None:
+        update = ended.update
+        if ended.measured:
+            update.blocked_s = _seconds(ended.stalls)
+            update.bookkeeping_s = _fixed_cost_s(ended)
+            self._meter.add(update)
+        else:
+            self._meter.add_unmeasured(update.steps, update.seconds)
 
     def _review(self, backend: SnapshotBackend, now_s: float) -> None:
         page, pacer, strategy = self._page, backend.pacer, self._lifecycle.strategy
         groups = len(strategy.groups) if strategy.has_live_copy else 1
-        mtbf = Mtbf(page[Word.MTBF_S], page[Word.NODE_MTBF_S])
+        self._mtbf = mtbf = Mtbf(page[Word.MTBF_S], page[Word.NODE_MTBF_S])
         needs = Needs(pacer.client.needs_parity, pacer.client.lean, groups, mtbf)
         parity_every = parity_steps(pacer.every, pacer.parity_every)
         if self._meter.snapshots < _SNAPSHOTS_MIN or (costs := self._meter.costs()) is None:

@@ -1,6 +1,8 @@
 """Intervals in steps hold when the optimizer's updates miss their multiples."""
 
+import random
 from collections import deque
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +13,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
 from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
 from ftrain.runtime.step.budget.pacer import Pacer
+from ftrain.snapshot.protocol.schedule import Schedule, ScheduleStatus
 
 UPDATES = [4, 8, 9, *range(13, 46, 4)]  # the epoch's last update is short
 
@@ -21,6 +24,7 @@ def pacer_with(every, checkpoint_every=0, lean=False):
         checkpoint=CheckpointConfig(durable_every_steps=checkpoint_every),
     )
     client = Mock(schedules=deque(), lean=lean, wait_for_parity=Mock(return_value=None))
+    client.schedule_status = ScheduleStatus()
     return Pacer(config, client, print)
 
 
@@ -39,6 +43,32 @@ def test_a_replica_group_stretches_only_an_interval_of_less_than_a_second(every,
     pacer, steps = pacer_with(every), range(1, 400)
     taken = [step for step in steps if pacer.at_boundary(step, last=False, copied_step_s=0.02)]
     assert taken == list(range(interval, 400, interval))
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_remembering_the_next_event_changes_no_decision(seed):
+    rng = random.Random(seed)
+    checkpoint_every = rng.choice([0, 0, 37])
+    pacers = [pacer_with(None, checkpoint_every) for _ in range(2)]
+    pacers[1]._next_event = lambda step: step + 1
+    status, step, remembered = ScheduleStatus(), 0, 0
+    for serial in range(400):
+        step += rng.choice([1, 1, 4])
+        news = []
+        if not serial or rng.random() < 0.02:
+            news = [Schedule(1, serial, step + rng.randrange(-3, 30), rng.randrange(1, 90), 1)]
+            status = ScheduleStatus(news[0])
+        elif rng.random() < 0.04:
+            status = replace(status, checkpoint_step=rng.choice([-1, -1, step + 5]))
+        every_update, decisions = rng.random() < 0.02, []
+        remembered += step in pacers[0]._quiet_steps
+        for pacer in pacers:
+            pacer.client.schedules.extend(news)
+            pacer.client.schedule_status, pacer.every_update = status, every_update
+            due = pacer.at_boundary(step, last=False, copied_step_s=0.0)
+            decisions.append((due, pacer.schedule, pacer.every, due and pacer.next_is_due))
+        assert decisions[0] == decisions[1]
+    assert remembered
 
 
 def test_a_lean_rank_waits_for_its_slot_before_the_update_that_needs_it():
