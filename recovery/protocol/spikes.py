@@ -52,6 +52,18 @@ def is_high(value: float, ordered: Sequence[float], ratio: float) -> bool:
     return spread > 0 and value > ordered[-1] + 3 * spread
 
 
+def _calm_range(ordered: Sequence[float], ratio: float) -> tuple[float, int]:
+    """A value up to which none is high, and the number of accepted values for which that holds.
+
+    It saves sorting the window for most values.  Each one lowers the median by one place at most.
+    """
+    count = len(ordered) // 4
+    lowest_median = ordered[len(ordered) // 2 - count]
+    if lowest_median <= 0:
+        return 0.0, 0
+    return lowest_median + (ratio - 1) * lowest_median, count
+
+
 def _pack(values: Sequence[float]) -> bytes:
     return struct.pack(f"<{len(values)}d", *values)
 
@@ -70,6 +82,8 @@ class SpikeDetector:
         self._floors: dict[str, float] = dict(state.get("floors", {}))
         self._held: list[dict[str, float]] = list(state.get("held", ()))  # high values, by update
         self._losses: list[bool | None] = list(state.get("losses", ()))  # whether each was high
+        # By series: a value up to which none is high, and for how many more accepted values.
+        self._calm: dict[str, tuple[float, int]] = {}
         self.open = Spike(*state["open"]) if state.get("open") else None
         self.lasting = Spike(*state["lasting"]) if state.get("lasting") else None
 
@@ -93,9 +107,11 @@ class SpikeDetector:
         began, high = None, {}
         values = {name: value for name, value in values.items() if math.isfinite(value)}
         for name, value in values.items():
-            ordered = sorted(self._windows.get(name, ()))
+            calm, count = self._calm.get(name, (0.0, 0))
+            ordered = [] if count > 0 and value <= calm else sorted(self._windows.get(name, ()))
             if len(ordered) >= WINDOW_MIN:
                 median = ordered[len(ordered) // 2]
+                self._calm[name] = _calm_range(ordered, _RATIOS[name])
                 floor = self._floors.setdefault(name, _FLOOR_RATIO * median)
                 if is_high(value, ordered, _RATIOS[name]) and not 0 <= value < floor:
                     high[name] = value
@@ -114,6 +130,8 @@ class SpikeDetector:
         window = self._windows.setdefault(name, [])
         window.append(value)
         del window[:-WINDOW]
+        if (calm := self._calm.get(name)) is not None:
+            self._calm[name] = calm[0], calm[1] - 1
 
     def _follow(self) -> None:
         calm = not any(self._held[-CALM_UPDATES:])
@@ -123,6 +141,7 @@ class SpikeDetector:
         if not calm and 2 * sum(losses) > len(losses):
             self.lasting = self.lasting or self.open
             self._windows.clear()  # if training goes on, this is the new level
+            self._calm.clear()
         elif not calm:  # high values that keep coming are part of the data
             for name, value in (item for high in self._held for item in high.items()):
                 self._accept(name, value)

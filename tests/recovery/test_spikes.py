@@ -81,3 +81,20 @@ def test_a_harder_source_that_is_mixed_in_later_becomes_normal():
     onsets, lasting = run([6.0 if step >= ONSET and step % 3 == 0 else 1.0 for step in range(900)])
     assert lasting is None
     assert len(onsets) <= 3
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_detector_that_is_restored_before_each_value_finds_the_same(seed):
+    """That one sorts every window, and the other only a few."""
+    rng, level = random.Random(seed), 1.0
+    running, state, found = SpikeDetector(), None, 0
+    for step in range(1500):
+        level *= rng.choice([0.3, 3.0]) if rng.random() < 0.005 else 0.998
+        loss = noisy(level, rng, 0.05) * (rng.uniform(1.5, 3) if rng.random() < 0.03 else 1)
+        values = {LOSS: loss, GRADIENT_NORM: noisy(level, rng, 0.5)}
+        restored = SpikeDetector(state)
+        spike = restored.see(step, values)
+        assert running.see(step, values) == spike
+        assert running.state() == (state := restored.state())
+        found += spike is not None
+    assert found
