@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from copy import deepcopy
+from operator import attrgetter
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -117,6 +118,7 @@ class StepDriver:
         self.batches = 0  # that the current step has drawn
         self._earlier_batches: deque[tuple[int, int]] = deque(maxlen=_STEPS_KEPT)  # by step
         self.ends_in_steps = False  # a hook may end training between a batch and its update
+        self.has_prefetched = False  # the framework already holds the next batch of a stream
         self.completes_steps = False  # the adapter delays a stop between a step's batches
         self._skipped = False  # the current step is left out, and has had all its batches
         self._checked = 0  # optimizer steps at the last check of the state
@@ -311,7 +313,7 @@ class StepDriver:
             "offset": self.position and self.position.offset,
             "ended": self._ended,
             "launch": launch_of(self.environment) if may_pause else None,
-            "training": bytes(module.training for module in self._modules),
+            "training": bytes(map(attrgetter("training"), self._modules)),
             # DDP broadcasts buffers unless its previous forward pass was an evaluation.
             "buffer_sync": getattr(self._model, "require_forward_param_sync", None),
         }
@@ -496,7 +498,9 @@ class StepDriver:
     def _may_end_late(self) -> bool:
         """A trainer can be stopped between the batches of a step, and after an epoch's last one."""
         position = self.position
-        if position is None or self.ends_in_steps or not position.surely_has(1):
+        if position is None or self.ends_in_steps:
+            return True
+        if not (self.has_prefetched or position.surely_has(1)):
             return True
         if self.attributes is not None and self.attributes.needs_every_step:
             return True

@@ -272,7 +272,7 @@ class LightningAdapter:
         adapter = weakref.proxy(self)  # a cache may keep the class, but must not keep the model
         methods = {
             "__iter__": lambda fetcher: adapter._iterate(fetcher, base),
-            "__next__": lambda _: adapter._next_batch(),
+            "__next__": lambda fetcher: adapter._next_batch(fetcher),
         }
         fetcher.__class__ = type(base.__name__, (base,), methods)
         return fetcher
@@ -293,12 +293,13 @@ class LightningAdapter:
         driver.position.prefetches = fetcher.length is None
         return fetcher
 
-    def _next_batch(self) -> Any:
+    def _next_batch(self, fetcher: Any) -> Any:
         driver = self._driver
         if driver.saved is not None:
             self._resume()
         self._progress.epoch = self._trainer.current_epoch
         batch = driver.next_batch()
+        driver.has_prefetched = bool(fetcher.batches)
         if driver.skipping:
             raise _SkippedBatch
         return batch, self._trainer.fit_loop.batch_idx + 1, 0

@@ -81,7 +81,9 @@ class TitanAdapter:
         KEPT.names.update((id(module), name) for module in modules for name in _STEP_COUNTS)
         KEPT.names.add((id(engine), "loss"))  # each step sets it before it reads it
         self._lifecycle = lifecycle = driven(session)
-        lifecycle.configure_loop(enters_skips=True)
+        # A step ends early only if the data runs out, and the default loader repeats its data.
+        repeats = getattr(getattr(self._trainer.config, "dataloader", None), "repeat", False)
+        lifecycle.configure_loop(enters_skips=True, may_end_late=lambda: not repeats)
         lifecycle.skips.batches_of = lambda step: self._microbatches
         if lifecycle.run.random is None:  # a new run, or imported weights
             lifecycle.start_counting_at(engine.state_dict()["step"])

@@ -14,11 +14,13 @@ from ftrain.runtime.state.optimizer_state import kept_by
 from ftrain.runtime.state.sharding import is_dtensor
 from ftrain.runtime.state.tensor_parts import is_wrapper, parts_of, shard_of
 
+_PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
+
 
 class Places:
     """Which objects the training state was made of, and where their bytes lay.
 
-    Compared at every boundary, when the step has driven all of it out of the caches: so that
+    Compared at a boundary, when the step has driven all of it out of the caches: so that
     touches as little memory as can tell, by identity and not by equality.  Its loops run in C, and
     each type is tested once: ``isinstance`` on every value would take most of the time.
 
@@ -35,6 +37,29 @@ class Places:
         self._wrapped = [is_wrapper(t) for t in parameters]
         self._sharded = [is_dtensor(t) and not is_wrapper(t) for t in tensors]
         self._pointers = self._addresses(tensors)
+        self._sample = self._take_sample(parameters)
+
+    def seem_unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
+        """:meth:`unmoved` for the numbers of tensors, and for the first and the last ones only.
+
+        That finds what affects all of them, such as offloading, at a cost that does not grow.
+        """
+        return self._take_sample(parameters) == self._sample
+
+    def _take_sample(self, parameters: Sequence[torch.Tensor]) -> list[int]:
+        found = [len(parameters)]
+        values = [*parameters[:1], *parameters[-1:]]
+        for optimizer in self._optimizers:
+            states = kept_by(optimizer).values()
+            found += [len(states), *(len(group["params"]) for group in optimizer.param_groups)]
+            if states:
+                ends = [next(iter(states)), next(reversed(states))]
+                values += values_in(_instances(ends, Mapping))
+        for tensor in _instances(values, torch.Tensor):
+            found.append(id(tensor))
+            if type(tensor) in _PLAIN_TYPES and tensor.layout is torch.strided:
+                found.append(tensor.data_ptr())
+        return found
 
     def unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Whether all tensors are still the same objects at the same addresses."""

@@ -115,10 +115,16 @@ class RunState:
             )
         return self.updates
 
-    def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], SmallState]:
-        """The live tensors, and everything else encoded; ``fleet`` is the strategy's state."""
+    def describe(
+        self, fleet: Mapping[str, Any], *, quick: bool = False
+    ) -> tuple[tuple[StateTensor, ...], SmallState]:
+        """The live tensors, and everything else encoded; ``fleet`` is the strategy's state.
+
+        ``quick``: the boundary is unlikely to be saved, so only what the next step may change is
+        copied.  Ask :meth:`confirms` before saving it.
+        """
         # A part of the data is not taken from other replica groups, nor are its tensors.
-        tensors, state = self.training.describe(self.data.keeps_own)
+        tensors, state = self.training.describe(self.data.keeps_own, quick=quick)
         small = {
             "state": state,
             "random": random_state(),
@@ -145,6 +151,8 @@ class RunState:
             small["compiled_shapes"] = shapes
         if self.unsaved_optimizer:
             small["unsaved_optimizer"] = self.unsaved_optimizer
+        if quick:
+            return tensors, LateTree.take(small)
         encoded: SmallState
         if self._has_large_tree or self.training.defers_reading:
             encoded = LateTree.take(small)
@@ -153,6 +161,16 @@ class RunState:
             self._has_large_tree = len(encoded) > _PACKED_BYTES_MAX
         self.described = tensors, encoded
         return self.described
+
+    def confirms(self, boundary: Boundary) -> bool:
+        """Whether the tensors that a quick description has listed were the live ones."""
+        if boundary.layout_changes is None:
+            return True
+        try:
+            self.training.layout()
+        except TensorGoneError:
+            return False
+        return self.training.layout_changes == boundary.layout_changes
 
     def followed(self, boundary: Boundary) -> Boundary:
         """``boundary`` with the tensors that the script has moved since, at their new places."""
@@ -297,6 +315,8 @@ class Boundary:
     collectives: int
     writes: tuple[int, ...] | None  # to tensors that no optimizer owns; None: not counted
     versions: tuple[int, ...] = ()  # torch's counts of the writes to each tensor
+    layout_changes: int | None = None  # their count at a quick description; None: a full one
+    witnesses: tuple[StateTensor, ...] | None = None  # the tensors of ``versions``; None: all
 
     @classmethod
     def now(
@@ -315,11 +335,21 @@ class Boundary:
         writes = _writes(tensors) if counted else None
         return cls(step, tensors, small, collectives, writes, _versions(tensors))
 
+    @classmethod
+    def quick(cls, run: RunState, fleet: Mapping[str, Any], collectives: int) -> Boundary:
+        """The boundary that ``run`` has just reached, with a quick description."""
+        tensors, small = run.describe(fleet, quick=True)
+        witnesses = run.training.write_witnesses()
+        changes = run.training.layout_changes
+        versions = _versions(witnesses)
+        return cls(run.step, tensors, small, collectives, None, versions, changes, witnesses)
+
     def written(self) -> str:
         """The name of a tensor that torch has seen written since, or that is gone; or ""."""
         if gone := next((one.name for one in self.tensors if one.gone), ""):
             return gone
-        counts = zip(self.tensors, self.versions, _versions(self.tensors), strict=False)
+        tensors = self.tensors if self.witnesses is None else self.witnesses
+        counts = zip(tensors, self.versions, _versions(tensors), strict=False)
         changed = (one for one, then, now in counts if then != now)
         others = self.writes is None  # else :meth:`stands` decides about those of no optimizer
         return next((one.name for one in changed if others or one.changes is Changes.IN_STEP), "")

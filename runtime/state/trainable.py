@@ -10,7 +10,7 @@ from operator import attrgetter
 
 import torch
 
-from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import Deferred, decode_tree, encode_tree
 
 
 class Trainable:
@@ -49,6 +49,26 @@ class Trainable:
             }
             self._flags, self._encoded = flags, encode_tree(self.changed)
         return self._encoded
+
+    def deferred_state(self, parameters: list[torch.Tensor]) -> Deferred | None:
+        """:meth:`state`, read only if the boundary is saved.
+
+        If the first or the last flag has changed by then, the script has frozen the model after
+        the boundary, and the flags of the newest full reading stand.
+        """
+        if not self._known:
+            return None
+        ends = parameters[:1] + parameters[-1:]
+        flags = [one.requires_grad for one in ends]
+        if self._flags is None or flags != self._flags[:1] + self._flags[-1:]:
+            self.state(parameters)
+        encoded = self._encoded
+
+        def read() -> bytes | None:
+            changed_since = flags != [one.requires_grad for one in ends]
+            return encoded if changed_since else self.state(parameters)
+
+        return Deferred(read)
 
     def load(self, state: bytes | None) -> None:
         """Load what :meth:`state` returned.  During the set-up it takes effect at its end."""

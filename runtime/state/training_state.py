@@ -23,7 +23,7 @@ from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakene
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.state.data.position import Stateful
 from ftrain.runtime.state.description import describe
-from ftrain.runtime.state.fsdp1 import is_flattened
+from ftrain.runtime.state.fsdp1 import fsdp1_units, is_flattened
 from ftrain.runtime.state.fused_adam import is_fused_adam, scaled_sharding
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.modules import Modules, current_name, plain_name, same, values_in
@@ -59,6 +59,7 @@ from ftrain.runtime.state.tensor_parts import is_wrapper, require_readable, shar
 from ftrain.runtime.state.trainable import Trainable
 
 _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
+_STATE_WITNESSES = 12  # from each end of the optimizer state
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +111,10 @@ class TrainingState:
         self._inserted: list[StateTensor] = []  # the nested tensors of the state being loaded
         self._saved_per_rank: frozenset[str] | None = None  # while a state is being loaded
         self._extraction = Extraction(rank, world_size)  # of the newest small tree
+        self._unreleased = False  # that may hold tensors
+        self._quick = False  # small() is called for a quick description
         self._described: tuple[StateTensor, ...] = ()
+        self._witnesses: tuple[tuple[StateTensor, ...], tuple[StateTensor, ...]] = (), ()
         self._keeps_tensors: Callable[[Any], bool] = lambda value: False
         self._unsaved: tuple[str, ...] = ()  # prefixes of tensors that the loaded state lacks
         self._attached: dict[str, tuple[Sequence[StateTensor], str]] = {}
@@ -121,7 +125,10 @@ class TrainingState:
         self.defers_reading = False  # the newest small tree has values that packing it would read
         self.comparisons = 0  # of DDP's replicas, in this run
         self.unequal = Unequal.NOTHING  # what they found
+        self.layout_changes = 0  # that layout() has found, in the tensors or the modules
         self._layout: StateLayout | None = None
+        # FSDP version 1 moves its parameters within a step.
+        self._sample_suffices = not fsdp1_units(self.models.values())
         self._storages = storages_of(())  # the layout's
         self._holdings: dict[int, Holding] = {}
         self._names: dict[int, str] = {}
@@ -234,6 +241,7 @@ class TrainingState:
 
     def layout(self) -> StateLayout:
         """The tensors as they are now; the same object as last time while nothing moved."""
+        before, seemed_current = self._layout, self.layout_seems_current()
         exchanged = [name for name, modules in self._modules.items() if modules.changed()]
         if exchanged:
             self._take_parameters()
@@ -248,7 +256,21 @@ class TrainingState:
             if self._saved_per_rank is None:  # a weight whose fill was skipped allows no new view
                 layout = replace(layout, tensors=tuple(weakened(layout.tensors)))
             self._layout, self._storages = layout, storages_of(layout.tensors)
+        if exchanged or layout is not before:
+            self.layout_changes += 1
+            if seemed_current:
+                self._sample_suffices = False
         return layout
+
+    def layout_seems_current(self) -> bool:
+        """Whether a sample of the tensors suggests that :meth:`layout` would find no change.
+
+        Always False once a sample has missed one.
+        """
+        if self._layout is None or not self._sample_suffices:
+            return False
+        allocated = all(map(call, self._storages[:1] + self._storages[-1:]))
+        return allocated and self._layout.places.seem_unmoved(self._watched())
 
     def expected(self) -> tuple[StateTensor, ...]:
         """The tensors as they will be after the first step; those that it makes have no memory."""
@@ -262,15 +284,21 @@ class TrainingState:
         return (*layout.tensors, *self._extraction.tensors, *ahead)
 
     def describe(
-        self, keeps_tensors: Callable[[Any], bool] = lambda value: False
+        self, keeps_tensors: Callable[[Any], bool] = lambda value: False, *, quick: bool = False
     ) -> tuple[tuple[StateTensor, ...], dict[str, Any]]:
         """All tensors, as the same object as last time while nothing moved, and the small tree.
 
         ``keeps_tensors``: whether a registered object's plain tensors stay in the small tree.
+        ``quick``: use the newest layout unchecked.  The result may then be saved only if a later
+        :meth:`layout` leaves :attr:`layout_changes` as it is.
         """
-        layout = self.layout()
+        layout = self._layout if quick and self._layout is not None else self.layout()
         self._keeps_tensors = keeps_tensors
-        small = self.small(layout)
+        self._quick = quick
+        try:
+            small = self.small(layout)
+        finally:
+            self._quick = False
         self._extraction.release(everything=False)
         if not (nested := self._extraction.tensors):
             self._described = layout.tensors
@@ -279,9 +307,28 @@ class TrainingState:
             self._described = tensors
         return self._described, small
 
+    def write_witnesses(self) -> tuple[StateTensor, ...]:
+        """The described tensors whose version counters a quick description reads.
+
+        Scripts write to single parameters, but to optimizer state as a whole or together with its
+        parameter.  So of that state, which is most of the tensors, a sample is enough.
+        """
+        if self._witnesses[0] is not self._described:
+            names = self.named_parameters()
+            state: list[StateTensor] = []
+            others: list[StateTensor] = []
+            for one in self._described:
+                is_state = one.changes is Changes.IN_STEP and one.name not in names
+                (state if is_state else others).append(one)
+            sample = state[:_STATE_WITNESSES] + state[_STATE_WITNESSES:][-_STATE_WITNESSES:]
+            self._witnesses = self._described, (*others, *sample)
+        return self._witnesses[1]
+
     def release(self) -> None:
         """A step begins: free the copies that ``state_dict()`` has made for :meth:`describe`."""
-        self._extraction.release(everything=True)
+        if self._unreleased:
+            self._unreleased = False
+            self._extraction.release(everything=True)
         self.trainable.step_began()
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
@@ -289,6 +336,7 @@ class TrainingState:
         nested = self._extraction = Extraction(
             self.rank, self.world_size, self._names, self._extraction
         )
+        self._unreleased = True
 
         def taken(kind: str, values: Mapping[str, Any]) -> dict[str, Any]:
             return {
@@ -296,6 +344,7 @@ class TrainingState:
                 for name, value in values.items()
             }
 
+        read_flags = self.trainable.deferred_state if self._quick else self.trainable.state
         numbers = self._nested_numbers(layout) if layout.numbers else {}
         with steps_prevented(self._optimizers.values()):
             extra = {
@@ -315,7 +364,7 @@ class TrainingState:
             "descriptions": self._descriptions,
             "groups": groups_of(self._optimizers),
             "hyperparameters": self.hyperparameters.in_effect,
-            "trainable": self.trainable.state(self._parameters),
+            "trainable": read_flags(self._parameters),
             "state_dict": taken("state_dict", overridden),
             "numbers": numbers,
             "objects": taken("object", objects),

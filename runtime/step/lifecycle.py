@@ -15,7 +15,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -46,8 +46,8 @@ from ftrain.runtime.step.batch import Batch, BatchPolicy
 from ftrain.runtime.step.budget.stalls import Stall, timed
 from ftrain.runtime.step.generation import Generation, note
 from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
-from ftrain.runtime.step.monitor.labels import labelled
-from ftrain.runtime.step.monitor.records import StepRecords
+from ftrain.runtime.step.monitor.labels import is_profiling, labelled
+from ftrain.runtime.step.monitor.records import StepRecords, number_if_at_hand
 from ftrain.runtime.step.monitor.step_clock import StepClock
 from ftrain.runtime.step.observers.base import Events, standard_observers
 from ftrain.runtime.step.protocol.boundaries import Boundaries
@@ -55,6 +55,8 @@ from ftrain.runtime.step.rollback.parking import Rollback
 from ftrain.runtime.step.rollback.replacement import RankReplacement
 from ftrain.runtime.step.strategy import StopRequested, StrategyContext, strategy_for
 from ftrain.runtime.step.unregistered import UnregisteredOptimizers
+
+_Result = TypeVar("_Result")
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _ORIGIN_TIMEOUT_S = 3.0
@@ -69,6 +71,11 @@ class Stage(Enum):
     IN_STEP = auto()
     FINISHED = auto()
     STOPPED = auto()
+
+
+def _unknown_loop() -> bool:
+    """The default of ``may_end_late``: any code may run between two steps, or end the loop."""
+    return True
 
 
 class StepLifecycle:
@@ -95,12 +102,13 @@ class StepLifecycle:
         self.skips = Skips(run.data)
         self.overlap_closures = False
         self.captures = True
-        self.may_end_late: Callable[[], bool] = lambda: True
+        self.may_end_late: Callable[[], bool] = _unknown_loop
         self.on_update: Callable[[], None] = lambda: None
         self.flush_records = False
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self.bookkeeping: list[Stall] | None = None
-        self.hooks_ns = 0  # CPU time of ftrain's work outside the step boundaries, in all
+        self.hooks_ns = 0  # CPU time of ftrain's work outside the boundaries, while that is timed
+        self._cpu_ns: Callable[[], int] = int  # returns 0, and saves a system call
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
         self.rollback: Rollback = Rollback(self, in_place)
@@ -147,6 +155,7 @@ class StepLifecycle:
     def time_bookkeeping(self, durations: list[Stall] | None) -> None:
         """Append the durations of ftrain's work at step boundaries to a list; None stops that."""
         self.bookkeeping = durations
+        self._cpu_ns = int if durations is None else time.thread_time_ns
 
     # ---- generations
 
@@ -427,7 +436,7 @@ class StepLifecycle:
         except RunEndedError as error:
             self._leave_ended_run(error)
             return False
-        began_ns = time.thread_time_ns()
+        began_ns = self._cpu_ns()
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
         self._update_counted = self._in_optimizer = False
         self._boundaries.script_ran()
@@ -435,7 +444,7 @@ class StepLifecycle:
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
-        self.hooks_ns += time.thread_time_ns() - began_ns
+        self.hooks_ns += self._cpu_ns() - began_ns
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
@@ -453,24 +462,26 @@ class StepLifecycle:
         return batch
 
     @recorded
-    def end_step(self, before_snapshot: Callable[[], None] = lambda: None) -> None:
+    def end_step(self, before_snapshot: Callable[[], None] | None = None) -> None:
         """Count and record the step, and start its snapshot if an optimizer has stepped."""
         if self.stage in (Stage.STOPPED, Stage.NEW):  # in the step, or by a new generation
             return
-        began_ns = time.thread_time_ns()
+        began_ns = self._cpu_ns()
         self.skips.close_step()
         if self.discarding:
             self.stage, self.batch = Stage.BETWEEN_STEPS, None
             self.run.step += 1  # the script may step its optimizer in some steps only
             return
-        self._count_update()  # of a CUDA graph, which calls no hook
-        self.generation.records.await_values()  # of the previous step: the GPU has work queued
-        self._check_loss()
+        if not self._update_counted:
+            self._count_update()  # of a CUDA graph, which calls no hook
+        if self.generation.records.values_in_flight:
+            self.generation.records.await_values()  # of the previous step: the GPU has work queued
+            self._check_loss()
         run, on, now = self.run, self._on, time.monotonic_ns()
         self.stage, self.batch, run.described = Stage.BETWEEN_STEPS, None, None
         for call in on.body_ended:
             call()
-        self.hooks_ns += time.thread_time_ns() - began_ns
+        self.hooks_ns += self._cpu_ns() - began_ns
         if not self.strategy.end_step():
             return
         if on.repeats_update and any(call() for call in on.repeats_update):
@@ -478,25 +489,26 @@ class StepLifecycle:
             return
         run.step += 1
         self._steps_done += not self._skipping
-        if self.idle_update and run.updates is not None:
+        if self.idle and self.idle_update and run.updates is not None:
             run.updates += 1
         self.skips.counted(run.step, stepped=self.stepped, skipped=self._skipping)
-        with timed(self.bookkeeping), labelled("record_step"):
-            for call in on.step_counted:
-                call()
-            if self.stepped and self.in_lockstep:
-                run.ddp.settle()
-            self._record(now)
-        before_snapshot()
+        self._measured("record_step", self._record, now)
+        if before_snapshot is not None:
+            before_snapshot()
         self.strategy.at_boundary()
         if self._groups != self.strategy.groups:
             self._groups = self.strategy.groups
             for callback in self.on_membership_change:
                 callback()
-        with timed(self.bookkeeping), labelled("step_boundary"):
-            goes_on = self._at_boundary(now)
-        if goes_on:
+        if self._measured("step_boundary", self._at_boundary, now):
             self._clock.charge(now)
+
+    def _measured(self, label: str, work: Callable[[int], _Result], now_ns: int) -> _Result:
+        """Do a part of the bookkeeping.  The budget and a profiler look at few steps only."""
+        if self.bookkeeping is None and not is_profiling():
+            return work(now_ns)
+        with timed(self.bookkeeping), labelled(label):
+            return work(now_ns)
 
     def _at_boundary(self, now_ns: int) -> bool:
         """Start the snapshot, if one is due; False if the state is rolled back."""
@@ -528,7 +540,14 @@ class StepLifecycle:
             self.stage, self.batch = Stage.BETWEEN_STEPS, None
 
     def _record(self, now_ns: int) -> None:
-        run, logged, self.logged = self.run, self.logged, {}
+        run = self.run
+        if "loss" in self.logged:  # once for all observers
+            self.logged["loss"] = number_if_at_hand(self.logged["loss"])
+        for call in self._on.step_counted:
+            call()
+        if self.stepped and self.in_lockstep:
+            run.ddp.settle()
+        logged, self.logged = self.logged, {}
         host_s, on_gpu = self._clock.end(now_ns)
         self.ledger = run.data.ledger() | ({"skipped": True} if self._skipping else {})
         self.generation.records.step(run.step - 1, now_ns, host_s, self.ledger, logged, on_gpu)
@@ -576,7 +595,7 @@ class StepLifecycle:
 
     def loop_left(self) -> None:
         """Reset the loop's callbacks: the script's own code follows, and maybe another loop."""
-        self.on_stop, self.may_end_late, self.on_update = None, lambda: True, lambda: None
+        self.on_stop, self.may_end_late, self.on_update = None, _unknown_loop, lambda: None
         self._boundaries.script_ran()
 
     def break_off(self) -> None:
@@ -636,6 +655,8 @@ class StepLifecycle:
             )
         if pending is None or (captured and not self.generation.lapsed):
             return
+        if pending.layout_changes is not None:
+            self._look_for_changes()
         in_memory = isinstance(self.generation.backend, SnapshotBackend)
         frozen = in_memory and pending.writes is None
         if not pending.stands(self.run.step, self.stage is Stage.IN_STEP, frozen=frozen):
@@ -646,10 +667,10 @@ class StepLifecycle:
                 )
             return
         # Without a snapshot manager saving is a collective, which no rank may leave out alone.
-        if in_memory and (name := pending.written()):
+        if in_memory and (change := self._change_since(pending)):
             note(
-                f"step {pending.step} gets no snapshot, because {name} was written to after it, or "
-                "moved: the run continues from an earlier one. snapshot.every_steps=1 avoids that"
+                f"step {pending.step} gets no snapshot, because {change}: the run continues from "
+                "an earlier one. snapshot.every_steps=1 avoids that"
             )
             return
         pending = self.run.followed(pending)
@@ -657,6 +678,13 @@ class StepLifecycle:
             self.generation.write_if_asked(pending, last=True)
         else:
             self.generation.snapshot(pending, last=True)
+
+    def _change_since(self, boundary: Boundary) -> str:
+        if name := boundary.written():
+            return f"{name} was written to after it, or moved"
+        if not self.run.confirms(boundary):
+            return "a tensor or a module was added or replaced, perhaps after it"
+        return ""
 
     def _describe(self, collectives: int, *, substitute: bool = False) -> Boundary:
         run, strategy = self.run, self.strategy
@@ -684,6 +712,24 @@ class StepLifecycle:
             self.warn(f"some steps get no snapshot, because {error}")
             return None
 
+    def _describe_quickly(self, collectives: int) -> None:
+        try:
+            with labelled("describe_state"):
+                boundary = Boundary.quick(self.run, self.strategy.state(), collectives)
+        except TensorGoneError:
+            self._try_describing(collectives)  # which reports it
+            return
+        self._boundaries.describe_quickly(boundary.step, collectives, boundary)
+        if self.may_end_late is _unknown_loop:
+            self._boundaries.script_ran()
+
+    def _can_describe_quickly(self) -> bool:
+        """A rank may have to refuse such a description later, which it can't do alone in a
+        collective save.  Replica groups send full ones to each other."""
+        in_memory = isinstance(self.generation.backend, SnapshotBackend)
+        alone = in_memory and not self.strategy.connected
+        return alone and self.run.training.layout_seems_current()
+
     def _describes_in_advance(self) -> bool:
         """Whether this boundary may have to be saved after the script has gone on from it.
 
@@ -691,7 +737,7 @@ class StepLifecycle:
         stop at it.  The answer is the same on all ranks, since saving may be a collective.
         """
         run = self.run
-        if self._steps_done <= _FIRST_STEPS or self._boundaries.expects_accumulation(run.step):
+        if self._boundaries.expects_accumulation(run.step):
             return True
         if run.step + 1 == run.total_steps:  # the last step may have no update
             return True
@@ -702,11 +748,16 @@ class StepLifecycle:
         if self.rollback.requested or not self.captures or self.run.step == self.run.inherited_step:
             return
         run, strategy, last = self.run, self.strategy, self.run.finished or force
-        if last or self._describes_in_advance():
+        in_full = last or self._steps_done <= _FIRST_STEPS
+        in_advance = in_full or self._describes_in_advance()
+        if in_full or (in_advance and not self._can_describe_quickly()):
             boundary = self._try_describing(collectives)
         elif self.generation.is_due(run.step):
             with timed(self.generation.backend.stalls):
                 boundary = self._try_describing(collectives)
+        elif in_advance:
+            self._describe_quickly(collectives)
+            return
         else:
             self._boundaries.defer(run.step, collectives)
             return
@@ -888,12 +939,12 @@ class StepLifecycle:
         if self._keeps_weights:  # they stay those that were saved
             optimizer.zero_grad(set_to_none=True)
             return
-        began_ns = time.thread_time_ns()
+        began_ns = self._cpu_ns()
         self._drop_boundary()
         self.graphed = self.graphed or in_cuda_graph()
         if self.graphed or not self.generation.backend.is_quiet():
             self._wait_for_snapshot()
-            began_ns = time.thread_time_ns()
+            began_ns = self._cpu_ns()
         if self.stage is Stage.IN_STEP:
             self.on_update()
             for call in self._on.before_optimizer:
@@ -904,7 +955,7 @@ class StepLifecycle:
                 "counts nor saves it: train inside `for step, batch in session.steps()`, or "
                 "between session.begin_step() and session.end_step()"
             )
-        self.hooks_ns += time.thread_time_ns() - began_ns
+        self.hooks_ns += self._cpu_ns() - began_ns
 
     def _wait_for_snapshot(self) -> None:
         for call in self.observers.snapshot_wait_began:
@@ -958,6 +1009,9 @@ class StepLifecycle:
         self.generation.page.set_phase(phase, time.monotonic_ns())
         for call in self._on.phase_changed:
             call(phase)
+        if phase is Phase.FINISHED:
+            for call in self._on.loop_left:
+                call()
 
 
 def hook_scaler(

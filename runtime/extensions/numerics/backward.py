@@ -23,6 +23,9 @@ Listener = Callable[[Sequence[torch.Tensor]], Sequence[torch.Tensor] | None]
 
 _listeners: list[Listener] = []
 _wrapped = False
+# The numbers of active modes.  A torch without these functions is taken to have one of each.
+_dispatch_modes: Callable[[], int] = getattr(torch._C, "_len_torch_dispatch_stack", lambda: 1)
+_function_modes: Callable[[], int] = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
 
 
 def add_listener(listener: Listener) -> None:
@@ -47,9 +50,13 @@ def remove_listener(listener: Listener) -> None:
 
 
 def _notify(tensors: Any) -> Any:
-    roots: Any = (tensors,) if isinstance(tensors, torch.Tensor) else tensors
-    plain = isinstance(roots, list | tuple) and all(map(torch.is_tensor, roots))
-    if not plain or in_cuda_graph() or not all(map(has_values, roots)):
+    if isinstance(tensors, torch.Tensor):
+        roots: Any = (tensors,)
+    elif isinstance(tensors, list | tuple) and all(map(torch.is_tensor, tensors)):
+        roots = tensors
+    else:
+        return tensors
+    if in_cuda_graph() or not all(map(has_values, roots)):
         return tensors
     for listener in tuple(_listeners):
         roots = listener(roots) or roots
@@ -58,6 +65,9 @@ def _notify(tensors: Any) -> Any:
 
 def has_values(tensor: torch.Tensor) -> bool:
     """False while the script only traces or measures, as in ``make_fx`` or a fake mode."""
+    # Both need a tensor subclass or an active mode, and the general test is slow.
+    if type(tensor) is torch.Tensor and not (_dispatch_modes() or _function_modes()):
+        return not tensor.is_meta
     return not (tensor.is_meta or fake_tensor.is_fake(tensor)) and get_proxy_mode() is None
 
 

@@ -20,6 +20,7 @@ class BufferWatch:
         self._known: set[str] | None = None
         self._pending: list[tuple[list[str], torch.Tensor]] = []
         self._arrived, self._step = StreamEvents(()), 0
+        self.is_pending = False  # poll() may have something to report
 
     @guarded(NAN_ORIGIN)
     def start(self, step: int) -> None:
@@ -34,6 +35,7 @@ class BufferWatch:
         stacked = [(list(flags), torch.stack(list(flags.values()))) for flags in by_device.values()]
         self._pending = [(names, copy_to_host(flags)) for names, flags in stacked]
         self._arrived, self._step = StreamEvents(gpus_of(flags for _, flags in stacked)), step
+        self.is_pending = bool(stacked)
         if not stacked and self._known is None:
             self._known = set()
 
@@ -45,6 +47,7 @@ class BufferWatch:
         if wait:
             self._arrived.synchronize()
         pending, self._pending = self._pending, []
+        self.is_pending = False
         found = [n for names, nan in pending for n, bad in zip(names, nan, strict=True) if bad]
         if self._known is None:
             self._known = set(found)

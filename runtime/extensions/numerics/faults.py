@@ -56,6 +56,7 @@ class NumericalFaultObserver(StepObserver):
         """Read the posted faults; a launch's first ranks wait for those of its schedule."""
         context = self._context
         self._faults = posted_faults(context.run_dir)
+        self._mute("body_ended")
         if context.formation.restarts:
             return
         timed = [one for one in context.config.faults.schedule if one.at_step >= 0]
@@ -76,6 +77,7 @@ class NumericalFaultObserver(StepObserver):
         place = self._run.step, self._run.training.rank, self._context.node
         self._due = [fault for fault in self._faults if fault.hits(*place)]
         if self._due:
+            self._unmute("body_ended")
             add_listener(self._on_backward)
             self._hooks.callback(remove_listener, self._on_backward)
         if any(fault.kind is FaultKind.SPIKE for fault in self._due):

@@ -35,7 +35,7 @@ _unreported: NumericsError | None = None  # outlives the Session
 _updating: weakref.ref[NonFiniteObserver] | None = None  # from an update to the end of its step
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Update:
     """An optimizer step that led to boundary ``end``, from the state of boundary ``start``."""
 
@@ -88,8 +88,9 @@ class NonFiniteObserver(StepObserver):
         self._loss: Any = self._lifecycle.logged.get("loss")
         if not step % _BUFFERS_EVERY_STEPS:
             self._buffers.start(step)
-        self._buffers.poll()
-        if step > self._replay_until:
+        if self._buffers.is_pending:
+            self._buffers.poll()
+        if step > self._replay_until and self._local.thorough:
             self._local.relax()
 
     def before_snapshot(self) -> None:
@@ -158,11 +159,11 @@ class NonFiniteObserver(StepObserver):
             self._check.alarm = min(found[0], suspect), found[1]
         return self._known_error()
 
-    def phase_changed(self, phase: Phase) -> None:
+    def loop_left(self) -> None:
         """Keep an alarm that no boundary will report."""
         global _unreported
-        if phase is not Phase.FINISHED or self._check is None:
-            return  # else also by a break or an exception, after the snapshot
+        if self._check is None:
+            return
         first, self._left = not self._left, True  # a check of the live state returns to the phase
         with suppress(RuntimeError, FtrainError):  # the GPU has failed
             _unreported = self._known_error() or _unreported

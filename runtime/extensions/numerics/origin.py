@@ -31,7 +31,7 @@ class LocalValues:
     """
 
     def __init__(self, *, thorough: bool) -> None:
-        self._thorough = thorough
+        self.thorough = thorough
         self._values: deque[torch.Tensor] = deque(maxlen=_VALUES_MAX)
         self._hooks: list[RemovableHandle] = []
         self._searches = 3  # for parameters in the graph, which are too slow for every step
@@ -46,8 +46,8 @@ class LocalValues:
 
     def relax(self) -> None:
         """End ``thorough``."""
-        if self._thorough:
-            self._thorough = False
+        if self.thorough:
+            self.thorough = False
             self._unhook(keep=1)
 
     def close(self) -> None:
@@ -62,11 +62,13 @@ class LocalValues:
     @guarded(NAN_ORIGIN)
     def _on_backward(self, roots: Sequence[torch.Tensor]) -> None:
         # A copy, because scripts average the loss in place to log it.
-        self._values.extend(local_part(r.detach()).clone() for r in roots if r.numel() == 1)
+        for root in roots:
+            if root.numel() == 1:
+                self._values.append(local_part(root).clone())
         if self._searches and not self._hooks:
             self._searches -= 1
             hook = unserializable_hook(lambda gradient: self._on_gradient(gradient))  # type: ignore[no-untyped-call]
-            parameters = parameters_behind(roots)[0 if self._thorough else -1 :]
+            parameters = parameters_behind(roots)[0 if self.thorough else -1 :]
             self._hooks = [one.register_hook(hook) for one in parameters]  # type: ignore[no-untyped-call]
 
     @guarded(NAN_ORIGIN)
@@ -75,10 +77,10 @@ class LocalValues:
             return
         if not has_values(gradient):
             return
-        local = local_part(gradient.detach())
+        local = local_part(gradient)
         if local.layout is not torch.strided or local.element_size() == 1 or local.is_complex():
             return
-        if local.is_cpu and not self._thorough and local.numel() > _SAMPLE_ELEMENTS:
+        if local.is_cpu and not self.thorough and local.numel() > _SAMPLE_ELEMENTS:
             local = local[: max(1, len(local) * _SAMPLE_ELEMENTS // local.numel())]
         self._values.append(local.sum(dtype=torch.float32))
 

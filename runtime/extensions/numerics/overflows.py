@@ -25,6 +25,7 @@ from ftrain.runtime.state.step_hooks import StepHooks
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 
+_SCALER_EVENTS = "step_began", "before_snapshot", "numerics_error"
 _ADVICE = (
     "The last checkpoint from before that step, if there is one, is kept, and `ftrain checkpoints "
     "list {run}` shows it. Stop the job, and go back with `ftrain checkpoints rollback {run} --step"
@@ -66,6 +67,8 @@ class OverflowObserver(StepObserver):
         is_new = alone and not self._run.step and generation.backend.scans_snapshots
         on_first_node = generation.environment.rank < generation.environment.local_world_size
         self._wants_checkpoint = timed and is_new and on_first_node
+        if self._streak is None:  # until there is a scaler
+            self._mute(*_SCALER_EVENTS)
 
     def step_began(self, now_ns: int) -> None:
         """Forget a step that was not counted."""
@@ -106,6 +109,7 @@ class OverflowObserver(StepObserver):
         """Record an optimizer's update.  Of several in a step, one that is skipped counts."""
         if update is None or in_cuda_graph():
             return
+        self._unmute(*_SCALER_EVENTS)
         scale = update.scale
         device = scale.device if isinstance(scale, torch.Tensor) else torch.device("cpu")
         first, *others = (_scalar(flag, device) for flag in update.overflows)

@@ -69,6 +69,7 @@ class SpikeObserver(StepObserver):
         self._detector = SpikeDetector(saved.get("detector"))
         self._waiting = deque(_Update(*one) for one in saved.get("waiting", ()))
         self._sums: dict[str, tuple[Any, int]] = {}  # of the current update, and of how many
+        self._on_gpu = False  # a value has been
         self._start = self._run.step
         self._run.spikes = lambda: self._state() or {}
         check([SPIKE_VALUES], self._lifecycle.warn)
@@ -84,7 +85,9 @@ class SpikeObserver(StepObserver):
         """Judge the update that has ended, or on a GPU an earlier one."""
         if not self._lifecycle.skips.between_updates(self._run.step):
             return
-        if self._lifecycle.stepped:
+        if self._lifecycle.stepped and not (self._waiting or self._on_gpu):
+            self._see(self._start, self._means())
+        elif self._lifecycle.stepped:
             self._waiting.append(self._collect())
             late = any(one.on_gpu is not None for one in self._waiting)
             self._judge(keep=_GPU_DELAY_UPDATES if late else 0)
@@ -129,11 +132,12 @@ class SpikeObserver(StepObserver):
         elif isinstance(value, torch.Tensor):
             if not has_values(value):
                 return
-            value = local_part(value.detach())
+            value = local_part(value)
             if value.numel() != 1 or not value.is_floating_point():
                 return
             if value.is_cuda:  # a copy, because scripts average the loss in place to log it
                 value = value.reshape(()).to(torch.float32, copy=True)
+                self._on_gpu = True
             elif value.is_cpu:
                 value = value.item()
             else:
@@ -145,10 +149,13 @@ class SpikeObserver(StepObserver):
         total, count = self._sums.get(name, (None, 0))
         self._sums[name] = value if total is None else total + _beside(total, value), count + 1
 
-    def _collect(self) -> _Update:
+    def _means(self) -> dict[str, Any]:
         if LOSS in self._sums:
             self._sums.pop(BACKWARD_LOSS, None)
-        means = {name: total / n if n > 1 else total for name, (total, n) in self._sums.items()}
+        return {name: total / n if n > 1 else total for name, (total, n) in self._sums.items()}
+
+    def _collect(self) -> _Update:
+        means = self._means()
         known = {name: mean for name, mean in means.items() if isinstance(mean, float)}
         if not (named := [name for name in means if name not in known]):
             return _Update(self._start, known, [])
@@ -157,11 +164,14 @@ class SpikeObserver(StepObserver):
         return _Update(self._start, known, named, stacked, copy)
 
     def _judge(self, keep: int) -> None:
-        assert self._detector is not None
         while len(self._waiting) > keep:
             update = self._waiting.popleft()
-            if (spike := self._detector.see(update.step, update.read())) is not None:
-                self._report(spike)
+            self._see(update.step, update.read())
+
+    def _see(self, step: int, values: dict[str, float]) -> None:
+        assert self._detector is not None
+        if (spike := self._detector.see(step, values)) is not None:
+            self._report(spike)
 
     def _report(self, spike: Spike) -> None:
         if (launcher := rank_process.launcher()) is None:
@@ -179,7 +189,7 @@ def _observe(lifecycle: StepView) -> StepObserver | None:
 def unscaled(root: torch.Tensor) -> torch.Tensor:
     """The loss without its last constant factors, such as the scale of any fp16 loss scaler."""
     node: Any = root.grad_fn
-    loss = local_part(root.detach())
+    loss = local_part(root)
     for _ in range(_FACTORS_MAX):
         name = "" if node is None else node.name()
         if name not in ("MulBackward0", "DivBackward0") or node.next_functions[1][0] is not None:

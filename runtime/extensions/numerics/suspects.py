@@ -27,9 +27,9 @@ class SuspectUpdates:
             if isinstance(value, float):
                 known.append(value)
             elif isinstance(value, torch.Tensor) and value.is_floating_point():
-                local = local_part(value.detach())
+                local = value if type(value) is torch.Tensor else local_part(value)
                 if local.numel() == 1 and local.is_cuda:
-                    on_gpus.setdefault(local.device, []).append(local.reshape(()))
+                    on_gpus.setdefault(local.device, []).append(local.detach().reshape(()))
                 elif local.numel() == 1 and local.is_cpu:
                     known.append(local.item())
         if not on_gpus and all(map(math.isfinite, known)):

@@ -9,9 +9,14 @@ from torch.autograd import profiler
 _UNLABELLED = nullcontext()
 
 
+def is_profiling() -> bool:
+    """Whether ``torch.profiler``, ``emit_nvtx`` or ``emit_itt`` is running."""
+    # Without this attribute there are simply no labels.
+    return getattr(profiler, "_is_profiler_enabled", False)
+
+
 def labelled(name: str) -> AbstractContextManager[object]:
     """A range called ``ftrain::<name>``, which calls no operator unless a profiler is running."""
-    # Set by torch.profiler, emit_nvtx and emit_itt.  Without it there are simply no labels.
-    if getattr(profiler, "_is_profiler_enabled", False):
+    if is_profiling():
         return profiler.record_function(f"ftrain::{name}")
     return _UNLABELLED

@@ -160,6 +160,10 @@ class StepObserver:
         """Return True to postpone the last snapshot, and call ``take`` once it can be taken."""
         return False
 
+    def loop_left(self) -> None:
+        """The rank has entered the phase FINISHED: also by a break or an exception, and again
+        whenever it returns to that phase."""
+
     def phase_changed(self, phase: Phase) -> None:
         """At any time: the rank has entered ``phase``."""
 

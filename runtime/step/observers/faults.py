@@ -11,10 +11,12 @@ from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
+_IN_STEP = "before_optimizer", "after_optimizer", "body_ended"
+
 
 @observer(Order.FAULTS)
 class _FaultObserver(StepObserver):
-    """Fires the faults that the injector has armed in the telemetry page."""
+    """Fires the faults that the injector has armed in the telemetry page before a step began."""
 
     _holds: HoldReader | None = None
 
@@ -38,7 +40,11 @@ class _FaultObserver(StepObserver):
         page = self._page
         armed = page[Word.FAULT_KIND] or page[Word.SLOW_STEP_UNTIL_NS]
         if not (armed or page[Word.BAD_NODE_UNTIL_NS]):
+            if not self._muted:
+                self._run.ddp.average_again()  # after an abandoned step
+                self._mute(*_IN_STEP)
             return
+        self._unmute(*_IN_STEP)
         if poll_fault(page, self._run.step, Phase.STEP) is not None:
             self._run.ddp.skip_average()
 

@@ -27,6 +27,7 @@ from ftrain.runtime.state.values.digests import start_digest
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
 _COMPARISONS = 2  # the first update may have a learning rate of 0, or be the synchronized one
+_FIRST_UPDATES = 16  # of a generation: they include those, also if an audit repeats some
 _TIMEOUT_S = 10.0  # for the other ranks; then the comparison finds nothing
 _POLL_S = 0.002
 _BITS = 20  # of each of the three counts in the store's counter
@@ -42,6 +43,7 @@ class ReplicaObserver(StepObserver):
     """Switches the snapshots to per-rank state if the replicas differ."""
 
     _unfrozen: object = None  # the changes of requires_grad that were looked at
+    _updates = 0
 
     def step_ended(self, now_ns: int, collectives: int) -> None:
         """Warn if the script has unfrozen a parameter that DDP leaves out."""
@@ -59,6 +61,9 @@ class ReplicaObserver(StepObserver):
     def before_snapshot(self) -> None:
         """Compare, if this is one of the run's first updates."""
         lifecycle, training = self._lifecycle, self._run.training
+        self._updates += lifecycle.stepped
+        if self._updates > _FIRST_UPDATES:
+            self._mute("before_snapshot")
         if training.comparisons >= _COMPARISONS:
             return
         # Replica groups exchange their state, so all must store it in the same way.

@@ -47,6 +47,7 @@ class ResizeObserver(StepObserver):
         self._updates += 1
         if self._updates < _UPDATES:
             return
+        self._mute("before_snapshot")
         with lifecycle.in_phase(Phase.UNTRACKED):
             tensors, small = training.describe(self._run.data.keeps_own)
             if why := training.resize_obstacle() or next(_partial_sums(small), ""):

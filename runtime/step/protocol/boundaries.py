@@ -7,6 +7,9 @@ boundaries are never saved, and their description is deferred::
     defer ─► deferred ─ describe ─► pending ─ take ─► saved, unless it has a snapshot already
                 └─ script_ran ─► missed: a later boundary with the same weights may stand in
 
+A boundary that the loop may need after it has run on gets a *quick* description in advance.  It
+counts as deferred too, so that a full one can replace it while that is still possible.
+
 Before anything writes to the tensors, ``drop`` forgets both.
 """
 
@@ -33,6 +36,7 @@ class Boundaries(Generic[_Description]):
         self._captured = False
         self._deferred: Deferred | None = None
         self._script_ran = False  # since the deferral
+        self._quick = False  # the deferred boundary is the pending one
         self._pending_step = self._updated_to = self._skipped_to = self._accumulates_to = -1
 
     def reached(self, step: int, *, accumulated: bool, updated: bool, skipped: bool) -> None:
@@ -47,6 +51,13 @@ class Boundaries(Generic[_Description]):
     def defer(self, step: int, collectives: int) -> None:
         """Leave the newest boundary without a description for now."""
         self._pending, self._deferred, self._script_ran = None, Deferred(step, collectives), False
+        self._quick = False
+
+    def describe_quickly(self, step: int, collectives: int, description: _Description) -> None:
+        """:meth:`defer` the newest boundary, and hold a quick description of it meanwhile."""
+        self.defer(step, collectives)
+        self.describe(step, description)
+        self._quick = True
 
     def script_ran(self) -> None:
         """The script has run on, so a deferred boundary can no longer be described."""
@@ -54,7 +65,9 @@ class Boundaries(Generic[_Description]):
 
     def end_deferral(self) -> None:
         """The newest boundary is about to be described.  If that fails, it is not tried again."""
-        self._deferred = None
+        if self._quick:
+            self._pending = None
+        self._deferred, self._quick = None, False
 
     def describe(self, step: int, description: _Description) -> None:
         """Hold the newest boundary's description."""
@@ -67,15 +80,16 @@ class Boundaries(Generic[_Description]):
     def drop(self) -> None:
         """The tensors are about to change, so no boundary so far can be saved."""
         self._pending = self._deferred = None
+        self._quick = False
 
     def drop_substitute(self) -> None:
         """Training may continue, so no later boundary can stand in: it lacks the gradients."""
-        if self._deferred is not None:
+        if self._deferred is not None and not self._quick:
             self._pending = None
 
     def take(self) -> tuple[_Description | None, bool, Deferred | None]:
         """Remove and return the description, whether it has a snapshot, and a missed boundary."""
-        taken = self._pending, self._captured, self._deferred
+        taken = self._pending, self._captured, None if self._quick else self._deferred
         self.drop()
         return taken
 

@@ -75,7 +75,9 @@ class Rollback:
     @property
     def pending(self) -> bool:
         """Whether this rank is to park."""
-        return self.requested or self._reason is not Park.NO
+        if self.requested or self.obstacles.warming_up:
+            return True
+        return self._lifecycle.generation.page[Word.PARK] != Park.NO
 
     @property
     def interrupted(self) -> bool:

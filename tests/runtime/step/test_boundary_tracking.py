@@ -40,6 +40,8 @@ class Loop:
         )
         if kind == "deferred":
             machine.defer(self.step, collectives=7 * self.step)
+        elif kind == "quick":
+            machine.describe_quickly(self.step, 7 * self.step, self.state())
         elif kind != "accumulated":
             self.describe()
         elif machine.needs_substitute:
@@ -52,7 +54,7 @@ class Loop:
         return max((step for step, kind in self.kinds.items() if kind in kinds), default=-1)
 
 
-UPDATES = ("deferred", "described", "captured")
+UPDATES = ("deferred", "quick", "described", "captured")
 
 
 def check(machine, seed):
@@ -103,10 +105,10 @@ def test_what_is_saved_is_a_true_state_and_the_newest_that_can_be():
     assert outcomes(Boundaries).keys() == {"saved", "substituted", "missed", "overwritten"}
 
 
-@pytest.mark.parametrize(
-    "event",
-    ["reached", "defer", "script_ran", "end_deferral", "captured", "drop", "drop_substitute"],
-)
+EVENTS = "reached defer describe_quickly script_ran end_deferral captured drop drop_substitute"
+
+
+@pytest.mark.parametrize("event", EVENTS.split())
 def test_a_machine_that_ignores_an_event_is_caught(event):
     with pytest.raises(AssertionError):
         outcomes(type("Mutant", (Boundaries,), {event: lambda *_, **__: None}))

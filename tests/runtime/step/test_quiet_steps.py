@@ -149,6 +149,70 @@ def test_the_newest_step_is_saved_and_resumes_exactly(tmp_path, plain, end):
     assert resumed.stdout == f"{step}\n{plain}" != f"{step}\n", resumed.stderr
 
 
+LATE = """
+import functools
+from ftrain.runtime.state.places import Places
+class Stream:
+    position = 0
+    def __iter__(self):
+        while self.position < (35 if first else 40):
+            self.position += 1
+            yield batches[self.position % 20] + torch.rand(1)
+        self.position = 0
+    def state_dict(self): return {"position": self.position}
+    def load_state_dict(self, state): self.position = state["position"]
+def accumulate(step, batch):
+    forward(batch)
+    if step % 4 == 3: update()
+def unmoved(*arguments, original=Places.unmoved):
+    open("readings", "a").write(f"{step} ")
+    return original(*arguments)
+Places.unmoved, step = unmoved, 0
+make = functools.partial(make, config=None if first else ["launch.run_dir=run"])
+"""
+LATE_ENDS = {
+    "break": """
+for step, batch in make(Stream()).steps():
+    forward(batch)
+    if step == 32 and first: break
+    update()
+""",
+    "stream in an accumulation": """
+for step, batch in make(Stream()).steps():
+    accumulate(step, batch)
+""",
+    "limit in an accumulation": """
+for step, batch in make(Stream(), total_steps=34 if first else 40).steps():
+    accumulate(step, batch)
+""",
+    "own loop": """
+with make(Stream()) as session:
+    while session.begin_step():
+        accumulate(step := session.step, session.batch)
+        session.end_step()
+""",
+}
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("end", LATE_ENDS)
+def test_a_late_end_saves_all_updates_without_reading_the_state_in_each_step(tmp_path, plain, end):
+    train = "forward(batch); update()" if end == "break" else "accumulate(step, batch)"
+    reference = f"first = False\nfor step, batch in enumerate(Stream()): {train}"
+    (folder := tmp_path / "plain").mkdir()
+    (folder / "job.py").write_text(HEAD + LATE + reference + SHOW)
+    expected = python(folder, str(folder / "job.py")).stdout
+
+    (tmp_path / "train.py").write_text(HEAD + LATE + LATE_ENDS[end] + SHOW)
+    launch = run_launch(tmp_path, "snapshot.every_steps=1000")
+    assert "gets no snapshot" not in launch.shown
+    readings = set(map(int, (tmp_path / "readings").read_text().split()))
+    assert readings
+    assert readings.isdisjoint(range(8, 31))
+    resumed = python(tmp_path, str(tmp_path / "train.py"))
+    assert resumed.stdout == f"32\n{expected}", resumed.stderr
+
+
 def steps(found):
     found.append(exits := LoopExits())
     yield exits.updating
