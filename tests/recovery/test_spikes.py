@@ -95,6 +95,7 @@ def test_a_detector_that_is_restored_before_each_value_finds_the_same(seed):
         restored = SpikeDetector(state)
         spike = restored.see(step, values)
         assert running.see(step, values) == spike
-        assert running.state() == (state := restored.state())
+        state = restored.state()
+        assert running.state() == state
         found += spike is not None
     assert found
