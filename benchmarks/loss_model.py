@@ -35,12 +35,13 @@ class Job:
     node_pause_s: float = 0.0
     checkpoint_s: float = 0.0  # besides its snapshot
     checkpoint_every_s: float = math.inf
+    launcher_share: float = 0.0  # of the nodes' CPU time, which training would otherwise have
 
     def saving_share(self, every_s: float, parity_every_s: float) -> float:
         """Of the training time, with these intervals."""
         checkpoints = (self.snapshot_s + self.checkpoint_s) / self.checkpoint_every_s
         saves = self.snapshot_s / every_s + self.parity_s / parity_every_s
-        return self.bookkeeping_s / self.step_s + checkpoints + saves
+        return self.bookkeeping_s / self.step_s + self.launcher_share + checkpoints + saves
 
     def failure_s(self, node_lost: bool, every_s: float, parity_every_s: float) -> float:
         """The pause, and the mean time back to the newer of two copies with unrelated phases."""

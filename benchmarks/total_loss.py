@@ -5,7 +5,7 @@
     python benchmarks/total_loss.py [--parts costs healthy points]
     python benchmarks/total_loss.py --parts        # only print and draw the stored results
 
-costs    Short launches measure what a step, a save and a restart cost, for the curve.
+costs    Short launches measure what a step, a save, a restart and the launcher cost, for the curves.
 healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
 points   Runs with real kills check two points of the curve.
 
@@ -57,17 +57,24 @@ POINTS = {MINUTE: 5, 4 * MINUTE: 3}  # the time between failures, and their numb
 TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
+QUIET_STEPS = 192  # measured without saves: their difference is a few ten-thousandths of a step
+COLLECTIVES = 300  # in a step of the second job; the first has one
+NODE_CORES = 64  # of the node to which the launcher's CPU time is charged, as if all were busy
 RUN_S, FAILURES = 30 * DAY, 400  # a calculated run's length; for each point, in all runs
 KILLS_APART_S = 15.0
 
 
 @contextlib.contextmanager
 def running(
-    *overrides: str, dcp_every: int | None = None, history: FailureHistory | None = None
+    *overrides: str,
+    dcp_every: int | None = None,
+    history: FailureHistory | None = None,
+    collectives: int = 1,
 ) -> Iterator[Launch]:
     """The job after its first step: under ftrain, or with ``dcp_every`` under torchrun."""
     command = [*FTRAIN, "launch", f"--local-nodes={NODES}", "--spares=1", "--run-dir=run"]
     script = [JOB, f"--state-bytes={STATE_BYTES}", f"--step-s={STEP_S}"]
+    script.append(f"--collectives={collectives}")
     if dcp_every is not None:
         command = [*TORCHRUN, "--standalone", f"--nproc-per-node={NODES}", "--max-restarts=100"]
         script.append(f"--dcp-every={dcp_every}")
@@ -95,6 +102,36 @@ def mean_step_s(launch: Launch, after_steps: int, count: int) -> float:
     return (last["t_ns"] - first["t_ns"]) / 1e9 / count
 
 
+def launcher_cpu_s(launch: Launch) -> float:
+    """The CPU time so far of all processes of the launch, except the ranks."""
+    ranks = {int(path.read_text()) for path in launch.run_dir.glob("rank*.pid")}
+    total_ns, processes = 0, [launch.process.pid]
+    while processes:
+        if (process := processes.pop()) in ranks:
+            continue
+        for thread in Path(f"/proc/{process}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+                total_ns += int((thread / "schedstat").read_text().split()[0])
+                processes += map(int, (thread / "children").read_text().split())
+    return total_ns / 1e9
+
+
+def measure_quiet(collectives: int) -> Record:
+    """The mean step without any save, and the cores that the launcher's processes use meanwhile."""
+    found = {}
+    for arm, overrides, dcp_every in (
+        ("dcp", (), 0),
+        ("ftrain", ("snapshot.every_steps=1000000",), None),
+    ):
+        with running(*overrides, dcp_every=dcp_every, collectives=collectives) as launch:
+            next_steps(launch, SETTLING_STEPS)
+            began_s, cpu_s = time.monotonic(), launcher_cpu_s(launch)
+            step_s = mean_step_s(launch, 1, QUIET_STEPS)
+            cores = (launcher_cpu_s(launch) - cpu_s) / (time.monotonic() - began_s)
+        found[arm] = {"step_s": step_s, "launcher_cores": cores}
+    return found
+
+
 def kill(launch: Launch, node_lost: bool) -> float:
     """Kill the last rank, or its node's agent and all below it.  Returns the pause."""
     victim, killed_ns = launch.records()[-1], time.monotonic_ns()
@@ -119,21 +156,19 @@ def measure_costs() -> Record:
         with running(*overrides, dcp_every=dcp_every) as launch:
             return mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS)
 
-    plain_s, often = step_s(dcp_every=0), f"snapshot.every_steps={EVERY}"
+    quiet = {str(count): measure_quiet(count) for count in (1, COLLECTIVES)}
+    plain_s, quiet_s = (quiet["1"][arm]["step_s"] for arm in ("dcp", "ftrain"))
+    often = f"snapshot.every_steps={EVERY}"
     with running(dcp_every=2 * EVERY) as launch:
         dcp_s = 2 * EVERY * (mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS) - plain_s)
         pause_s = mean_pause_s(launch, False)
     dcp = {"snapshot_s": dcp_s, "rank_pause_s": pause_s, "node_pause_s": pause_s}
-    quiet_s, snapshots_s = (
-        step_s("snapshot.every_steps=1000000"),
-        step_s(often, "snapshot.parity=0"),
-    )
+    snapshots_s = step_s(often, "snapshot.parity=0")
     checkpoints_s = step_s(often, f"checkpoint.every_steps={2 * EVERY}")
     with running(often) as launch:
         parity_s = mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS)
         pauses_s = [mean_pause_s(launch, node_lost) for node_lost in (False, True)]
     ours = {
-        "bookkeeping_s": quiet_s - plain_s,
         "snapshot_s": EVERY * (snapshots_s - quiet_s),
         "parity_s": max(1e-4, EVERY * (parity_s - snapshots_s)),  # 0 would mean no parity
         "checkpoint_s": max(0.0, 2 * EVERY * (checkpoints_s - parity_s)),
@@ -141,7 +176,23 @@ def measure_costs() -> Record:
         "rank_pause_s": pauses_s[0],
         "node_pause_s": pauses_s[1],
     }
-    return {"ftrain": {"step_s": plain_s, **ours}, "dcp": {"step_s": plain_s, **dcp}}
+    return {"ftrain": ours, "dcp": dcp, "quiet": quiet}
+
+
+def jobs(costs: Record, collectives: int = 1, node_cores: float = NODE_CORES) -> tuple[Job, Job]:
+    """The job under ftrain and with DCP.  Saves and restarts cost the same in both jobs."""
+    quiet = costs["quiet"][str(collectives)]
+    plain_s = quiet["dcp"]["step_s"]
+    ours, dcp = (
+        Job(
+            step_s=plain_s,
+            bookkeeping_s=max(0.0, quiet[arm]["step_s"] - plain_s),
+            launcher_share=quiet[arm]["launcher_cores"] / (NODES * node_cores),
+            **costs[arm],
+        )
+        for arm in ("ftrain", "dcp")
+    )
+    return ours, dcp
 
 
 def measure_healthy(ours: Job) -> Record:
@@ -240,7 +291,7 @@ def plot(curve: dict[float, tuple[float, float]], points: Sequence[Record], path
 
 def report(stored: Record) -> None:
     """Print all figures, and draw the curve."""
-    ours, dcp = (Job(**stored["costs"][arm]) for arm in ("ftrain", "dcp"))
+    ours, dcp = jobs(stored["costs"])
     print(f"ftrain: {ours}\nDCP: {dcp}")
     for name, one in stored.get("healthy", {}).items():
         print(f"after {name}: {one['lost']:.2%} lost; {one['schedule']}")
@@ -248,6 +299,12 @@ def report(stored: Record) -> None:
     curve = {at: calculated(ours, dcp, at) for at in sorted(times)}
     rows = [(age_text(at), *(100 * one for one in curve[at])) for at in curve]
     print_table("Calculated loss, %", ("between failures", "ftrain", "DCP"), rows)
+    for title, pair in (
+        ("Without the launchers' CPU time", jobs(stored["costs"], node_cores=math.inf)),
+        (f"With {COLLECTIVES} collectives a step", jobs(stored["costs"], COLLECTIVES)),
+    ):
+        rows = [(age_text(at), *(100 * one for one in calculated(*pair, at))) for at in TABLE]
+        print_table(f"{title}, %", ("between failures", "ftrain", "DCP"), rows)
     keys, points = ("ftrain", "ftrain_model", "dcp", "dcp_model"), stored.get("points", [])
     rows = [(age_text(one["mtbf_s"]), *(100 * one[key] for key in keys)) for one in points]
     print_table("Real runs, %", ("between failures", *keys), rows)
@@ -266,7 +323,7 @@ def main() -> None:
     for part in (one for one in parts if one in chosen):
         if part == "costs":
             stored[part] = measure_costs()
-        ours, dcp = (Job(**stored["costs"][arm]) for arm in ("ftrain", "dcp"))
+        ours, dcp = jobs(stored["costs"], node_cores=math.inf)  # here the ranks sleep
         if part == "healthy":
             stored[part] = measure_healthy(ours)
         elif part == "points":

@@ -16,9 +16,12 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TextIO
 
+import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from overhead_job import Training
+
+FLAG = torch.zeros(1)
 
 
 def with_dcp(training: Training, folder: Path, every: int) -> Iterator[int]:
@@ -44,8 +47,10 @@ def with_dcp(training: Training, folder: Path, every: int) -> Iterator[int]:
         yield step
 
 
-def train(training: Training, step: int, records: TextIO) -> None:
-    """One step."""
+def train(training: Training, step: int, records: TextIO, collectives: int) -> None:
+    """One step, which has an all-reduce of its own."""
+    for _ in range(collectives - 1):
+        dist.all_reduce(FLAG)
     training.step(done=False)
     if dist.get_rank() == dist.get_world_size() - 1:
         ids = {"pid": os.getpid(), "parent": os.getppid()}
@@ -58,21 +63,23 @@ def main() -> None:
     parser.add_argument("--state-bytes", type=int, required=True)
     parser.add_argument("--step-s", type=float, required=True)
     parser.add_argument("--dcp-every", type=int, help="default: protected by ftrain")
+    parser.add_argument("--collectives", type=int, default=1, help="in each step")
     args = parser.parse_args(namespace=argparse.Namespace(host="sleeping"))
     dist.init_process_group("gloo")
     training, records = Training(args), Path("steps", "rank0.jsonl")
     records.parent.mkdir(exist_ok=True)
+    Path(f"rank{dist.get_rank()}.pid").write_text(str(os.getpid()))
     with records.open("a", buffering=1) as file:
         if args.dcp_every is not None:
             for step in with_dcp(training, Path("dcp"), args.dcp_every):
-                train(training, step, file)
+                train(training, step, file, args.collectives)
         else:
             import ftrain
 
             model, optimizer = training.model, training.optimizer
             session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**9)
             for step, _ in session.steps():
-                train(training, step, file)
+                train(training, step, file, args.collectives)
 
 
 if __name__ == "__main__":
