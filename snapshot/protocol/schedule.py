@@ -1,6 +1,6 @@
 """Makes all ranks take their snapshots at the same steps, without the coordinator.
 
-* Each rank says which intervals its budget allows (:class:`Wish`), again about once a second.
+* Each rank says which intervals its budget allows (:class:`Wish`), and repeats that now and then.
 * The snapshot managers pass the longest intervals up a tree.  When those change, the root issues a
   :class:`Schedule`, which goes down the tree and to the ranks.
 * A schedule begins at a step that lies far enough ahead for every rank to hear of it first.
