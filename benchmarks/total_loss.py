@@ -5,7 +5,7 @@
     python benchmarks/total_loss.py [--parts costs healthy points]
     python benchmarks/total_loss.py --parts        # only print and draw the stored results
 
-costs    Short launches measure what a step, a save, a restart and the launcher cost, for the curves.
+costs    Short launches measure what a step, a save, a restart and the launcher cost.
 healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
 points   Runs with real kills check two points of the curve.
 
