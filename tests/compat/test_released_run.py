@@ -26,7 +26,6 @@ from store_run import (
 
 from ftrain.launch.cli import main
 from ftrain.runtime.deepspeed import complete_tags, export, verify
-from ftrain.runtime.extensions.checks.restart import inventory
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
 from framework_runs import FRAMEWORKS
@@ -120,13 +119,11 @@ def test_a_run_resumes_with_its_kept_values_seed_and_skips(stored, tmp_path):
 @pytest.mark.end_to_end
 @each_stored("unsaved")
 def test_a_stored_inventory_names_the_lost_value_and_no_other(stored, tmp_path):
-    # A change to the labels or digests must raise the version, which ends the comparison.
-    is_compared = inventory.VERSION == 1
-    launch = resume(stored, tmp_path, resume_differs=is_compared)
+    launch = resume(stored, tmp_path, resume_differs=True)
     (check,) = launch.events("resume")
     assert load(tmp_path / "restored-0.json") == load(stored / "final-0.json")
     named = set(re.findall(r"\b(decay|growth|offsets)\b", check["text"]))
-    assert named == ({"decay"} if is_compared else set()), check["text"]
+    assert named == {"decay"}, check["text"]
 
 
 @pytest.mark.end_to_end
