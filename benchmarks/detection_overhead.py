@@ -1,7 +1,9 @@
 """What diagnosis costs the training thread: blocks with and without it take turns.
 
 ``python benchmarks/detection_overhead.py`` prints the CPU time that it adds to a collective and to
-a step, beside that of a Python kernel that only passes the call on, and what ftrain itself counts.
+a step, averaged over timed and untimed steps.  Beside it are the time with
+``detection.record_collectives=always``, that of a Python kernel that only passes each call on, and
+what ftrain itself counts.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from statistics import median, stdev
+from statistics import mean, median, stdev
 from typing import Any
 
 import torch
@@ -24,17 +26,18 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.base.collective_kernels import Kernel, Operator, intercepting, keys_below
+from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.budget.hook_cost import recording_ns
 
-STEP_S, BLOCK_STEPS, WARM_UP_STEPS = 0.02, 25, 4
+STEP_S, BLOCK_STEPS, WARM_UP_STEPS = 0.02, SAMPLE_EVERY, FIRST_STEPS + 1  # one sample in a block
 LOOP_COLLECTIVES = 20
 
 
 def block(
     body: Callable[[], None], pause_s: float, telemetry: RankTelemetry | None = None
 ) -> tuple[float, float]:
-    """A step's median CPU time with the lifecycle's calls, and what ftrain counts of it."""
+    """A step's mean CPU time with the lifecycle's calls, and what ftrain counts of it."""
     times, counted, batch = [], [], torch.ones(8, 192)
     for step in range(WARM_UP_STEPS + BLOCK_STEPS):
         before_ns, began_s = recording_ns(), time.thread_time()
@@ -50,7 +53,7 @@ def block(
         times.append(time.thread_time() - began_s)
         counted.append((recording_ns() - before_ns) / 1e9)
         time.sleep(pause_s)
-    return median(times[WARM_UP_STEPS:]), median(counted[WARM_UP_STEPS:])
+    return mean(times[WARM_UP_STEPS:]), mean(counted[WARM_UP_STEPS:])
 
 
 def empty_kernel(operator: Operator, below: Kernel) -> Kernel:
@@ -77,6 +80,10 @@ def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
     environment = replace(rank_environment(), rank=rank, world_size=2)
+    detection = replace(environment.config.detection, record_collectives="always")
+    recording = replace(
+        environment, session_config=replace(environment.config, detection=detection)
+    )
     workloads = {  # the body of a step, the pause after it, and the divisor of the results
         "all-reduce in a loop": (partial(all_reduces, torch.zeros(8)), 0.0, LOOP_COLLECTIVES),
         "step without collectives": (lambda: None, STEP_S, 1),
@@ -85,11 +92,13 @@ def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
     }
     records = []
     for workload, (body, pause_s, count) in workloads.items():
-        added, empty, counted = [], [], []
+        added, always, empty, counted = [], [], [], []
         for _ in range(pairs):
             with closing(RankTelemetry(TelemetryPage(-1), environment, {})) as telemetry:
                 with_s, counted_s = block(body, pause_s, telemetry)
             plain_s, _ = block(body, pause_s)
+            with closing(RankTelemetry(TelemetryPage(-1), recording, {})) as telemetry:
+                always.append(block(body, pause_s, telemetry)[0] - plain_s)
             with intercepting(empty_kernel):
                 empty.append(block(body, pause_s)[0] - plain_s)
             added.append(with_s - plain_s)
@@ -97,6 +106,7 @@ def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
         figures = {
             "added_us": median(added),
             "deviation_us": stdev(added) if pairs > 1 else 0.0,
+            "always_us": median(always),
             "empty_kernel_us": median(empty),
             "counted_us": median(counted),
         }

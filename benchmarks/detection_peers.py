@@ -1,4 +1,7 @@
-"""Three simpler detectors, run on a job's recorded telemetry beside ftrain's rules."""
+"""Three simpler detectors, run on a job's recorded telemetry beside ftrain's rules.
+
+They see the steps that the ranks have timed: a sample, and all those of a slowdown.
+"""
 
 from __future__ import annotations
 

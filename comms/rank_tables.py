@@ -1,15 +1,17 @@
 """The tables in a rank's telemetry page: process groups, collectives, step times and digests.
 
 The rank writes a row and then counts it in a word of the page.  The agent reads them without the
-rank's help, so also while the rank is stopped or after it has died.
+rank's help, so also while the rank is stopped or after it has died.  The *read* groups are those
+that a stalled rank has read from torch's flight recorder; the others it has recorded itself.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from enum import IntEnum
+from typing import Any
 
 from ftrain.comms.protocol.diagnosis_messages import (
     GroupProgress,
@@ -34,6 +36,7 @@ OPERATIONS = (
 )
 GROUPS_MAX = 128
 COLLECTIVES_KEPT = 512
+_READ_GROUPS_MAX = 64
 
 
 class Status(IntEnum):
@@ -71,11 +74,16 @@ class _Table:
         self._words[self._count] = index + 1
         return index
 
+    def rewrite(self, rows: Sequence[Sequence[int]]) -> None:
+        for index, row in enumerate(rows):
+            self._row.pack_into(self._buffer, self._offset + index * self._size, *row)
+        self._words[self._count] = len(rows)
+
     def set(self, index: int, column: int, value: int) -> None:
         if self._words[self._count] - index <= self._rows:
             self._words[self.first_words[index % self._rows] + column] = value
 
-    def rows(self, start: int = 0, end: int | None = None) -> Iterator[tuple[int, ...]]:
+    def rows(self, start: int = 0, end: int | None = None) -> Iterator[tuple[Any, ...]]:
         """Yield the rows from ``start`` on, except the oldest, which may be overwritten."""
         end = len(self) if end is None else end
         safe = 0 if end <= self._rows else end - self._rows * 7 // 8
@@ -94,8 +102,9 @@ class RankTables:
         self._collectives = _Table(
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
         )
-        self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 256, "2q5dq")
-        self._digests = _Table(page, Word.DIGESTS_RECORDED, self._steps.end, 64, "6q")
+        self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2q")
+        self._read = _Table(page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, "15q")
+        self._digests = _Table(page, Word.DIGESTS_RECORDED, self._read.end, 64, "6q")
         self._steps_read = self._digests_read = 0
 
     # ---- the rank
@@ -144,6 +153,29 @@ class RankTables:
         words[self._groups.first_words[row] + 5] = completed
         words[_COMPLETED_COUNT] += 1
 
+    def set_read_groups(
+        self, groups: Sequence[tuple[GroupProgress, PendingCollective | None]]
+    ) -> None:
+        """Replace the read groups, each with its pending operation.  The first ones are kept."""
+        rows = []
+        for group, one in groups[:_READ_GROUPS_MAX]:
+            pending = (0, 0, 0, 0, 0, 0)
+            if one is not None:
+                flags = one.awaited, bool(one.first_use), one.presumed
+                pending = (one.sequence, OPERATIONS.index(one.operation), one.nbytes, *flags)
+            rows.append((*astuple(group)[:9], *pending))
+        # The same bytes are not written again, because the agent may be reading them.
+        if rows != list(self._read.rows()):
+            self._read.rewrite(rows)
+
+    def note_activity(self) -> None:
+        """torch has enqueued or completed operations that are not recorded here."""
+        self._page[Word.READ_ACTIVITY] += 1
+
+    def awaits_recorded(self) -> bool:
+        """Whether the rank waits for an operation that it has recorded itself."""
+        return any(one.awaited for one in self._recorded_pending())
+
     def add_step(self, fields: Sequence[float]) -> None:
         """Record a step, given as the fields of :class:`StepTimes` after ``rank``."""
         self._steps.append(*fields)
@@ -157,14 +189,24 @@ class RankTables:
     @property
     def activity(self) -> int:
         """A value that changes whenever an operation is enqueued or completed."""
-        return len(self._collectives) + self._page[Word.COLLECTIVES_COMPLETED]
+        page = self._page
+        return len(self._collectives) + page[Word.COLLECTIVES_COMPLETED] + page[Word.READ_ACTIVITY]
 
     def groups(self) -> tuple[GroupProgress, ...]:
         """The rank's counts in each group."""
-        return tuple(GroupProgress(*row) for row in self._groups.rows())
+        read = (replace(GroupProgress(*row[:9]), from_torch=True) for row in self._read.rows())
+        return *(GroupProgress(*row) for row in self._groups.rows()), *read
 
     def pending(self) -> tuple[PendingCollective, ...]:
         """The oldest pending operation of each group."""
+        read = (
+            PendingCollective(row[0], row[9], OPERATIONS[row[10]], row[11], *map(bool, row[12:]))
+            for row in self._read.rows()
+            if row[9]
+        )
+        return *self._recorded_pending(), *read
+
+    def _recorded_pending(self) -> tuple[PendingCollective, ...]:
         if len(self._collectives) == self._page[Word.COLLECTIVES_COMPLETED]:
             return ()
         records = list(self._collectives.rows())

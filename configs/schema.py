@@ -217,6 +217,7 @@ class DetectionConfig:
     node_lease_s: float = 5.0
     suspect_steps: int = 10  # after a restore, a loss that is not finite speaks against it; 0: off
     diagnosis: bool = True  # record collectives, and compare the ranks of the whole job
+    record_collectives: str = "sampled"  # sampled | always
     slow_ratio: float = 1.25  # a rank or link is slow if it makes steps this many times longer
     stragglers: str = "report"  # report | swap
     digest_every_steps: int | None = None  # compare replicas; 0: never; None: 100 or more

@@ -138,6 +138,11 @@ class Observer:
         if rank in self._watched:
             self._watched[rank].idleness.expect_stack()
 
+    def order_timing(self) -> None:
+        """Have the ranks time their next steps."""
+        for watched in self._watched.values():
+            watched.page[Word.TIMING_ORDERS] += 1
+
     def new_records(self) -> tuple[tuple[StepTimes, ...], tuple[ReplicaDigest, ...]]:
         """The step times and digests that the ranks have recorded since the previous call."""
         tables = [(rank, watched.stalls.tables) for rank, watched in self._watched.items()]

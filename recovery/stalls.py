@@ -59,6 +59,8 @@ class StallTracker:
         if works and not self._page[Word.GPU_STALLED_NS] and not any(p.awaited for p in pending):
             return None  # it may yet release the ranks that wait for it
         frozen = sample.state in "Tt" or now_ns - self._beat_since_ns > _FROZEN_NS
+        if self._page[Word.COLLECTIVES_UNREAD] and sample.alive and not frozen:
+            return None  # it has yet to say what it waits in
         gpu_phase = self._page[Word.GPU_PHASE]
         return StalledRank(
             rank=sample.rank,

@@ -51,3 +51,4 @@ def features_of(
         yield private.BACKWARD_FRAME
         if detection.diagnosis:
             yield private.DIAGNOSIS
+            yield private.FLIGHT_RECORDER

@@ -24,6 +24,7 @@ class StepTimes:
     other_s: float = 0.0  # in snapshots, declared phases and waits for other replica groups
     cpu_wait_s: float = 0.0  # runnable, but without a core; a part of the times above
     batch_size: int = 0  # elements of the batch's tensors; 0: unknown
+    stands_for: int = 0  # steps, this one included; 0: all since the previous record
 
     @property
     def busy_s(self) -> float:
@@ -62,6 +63,7 @@ class GroupProgress:
     ahead: int = 0  # of the enqueued operations, those that the GPU has not reached
     backlog_bytes: int = 0  # of those that a GPU has reached and is not known to have completed
     bytes_per_s: int = 0  # the highest throughput so far, a lower bound; 0: unknown
+    from_torch: bool = False  # numbered by torch's flight recorder, and not by ftrain
 
     @property
     def entered(self) -> int:
@@ -79,6 +81,7 @@ class PendingCollective:
     nbytes: int
     awaited: bool = True  # False: asynchronous, and the script has not waited for it yet
     first_use: bool | None = None  # of its kind in its group, on a GPU; None: in an older log
+    presumed: bool = False  # the host has enqueued it, and the GPU may be held up just before it
 
     @property
     def may_connect(self) -> bool:
@@ -171,6 +174,13 @@ class ProbeData:
     """Payload between two agents; the receiver answers each with an empty one."""
 
     data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TimingOrder:
+    """Orders an agent to have its ranks time their next steps, and not only a sample."""
+
+    epoch: int
 
 
 @dataclass(frozen=True, slots=True)

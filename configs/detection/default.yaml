@@ -8,6 +8,7 @@ poll_s: 0.25
 node_lease_s: 5.0
 suspect_steps: 10  # a NaN this soon after a restore: older state is restored; 0: off
 diagnosis: true  # record collectives, and compare the ranks of the whole job
+record_collectives: sampled  # sampled | always
 slow_ratio: 1.25  # a rank or link is slow if it makes steps this many times longer
 stragglers: report  # report | swap
 digest_every_steps: null  # compare replicas; 0: never; null: 100, or more if that is costly

@@ -10,7 +10,12 @@ from contextlib import suppress
 from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
 from ftrain.comms.job import JobSpec
-from ftrain.comms.protocol.diagnosis_messages import ProbeOrder, RestartOrder, StackRequest
+from ftrain.comms.protocol.diagnosis_messages import (
+    ProbeOrder,
+    RestartOrder,
+    StackRequest,
+    TimingOrder,
+)
 from ftrain.comms.protocol.messages import (
     NO_MTBF,
     Directive,
@@ -28,6 +33,8 @@ from ftrain.launch.common.upload_orders import UploadCancel, UploadOrder
 
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.5
 _NOTICES_MAX = 100  # kept while there is no coordinator
+
+_DiagnosisOrder = ProbeOrder | StackRequest | RestartOrder | TimingOrder
 
 
 class CoordinatorClient:
@@ -51,7 +58,7 @@ class CoordinatorClient:
         self._report = report
         self._on_directive = on_directive
         self._on_store = on_store
-        self.on_diagnosis: Callable[[ProbeOrder | StackRequest | RestartOrder], None] | None = None
+        self.on_diagnosis: Callable[[_DiagnosisOrder], None] | None = None
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
         self.on_repair: Callable[[RepairOrder], None] | None = None
         self.mtbf = NO_MTBF  # the newest that any coordinator has sent
@@ -121,7 +128,7 @@ class CoordinatorClient:
             self.mtbf = message
         elif isinstance(message, OpenStore):
             self._on_store(message)
-        elif isinstance(message, ProbeOrder | StackRequest | RestartOrder) and self.on_diagnosis:
+        elif isinstance(message, _DiagnosisOrder) and self.on_diagnosis:
             self.on_diagnosis(message)
         elif isinstance(message, UploadOrder | UploadCancel) and self.on_upload:
             self.on_upload(message)

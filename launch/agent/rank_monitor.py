@@ -19,6 +19,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StackReply,
     StackRequest,
     TelemetryReport,
+    TimingOrder,
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
 from ftrain.comms.protocol.messages import RankFailure
@@ -152,7 +153,8 @@ class RankMonitor:
         stalled = () if final or paused else observer.stalled
         quiet = () if final or paused else observer.quiet
         due = self._was_stalled or now_s > self._first_report_s
-        if steps or digests or stalled or quiet or findings or due:
+        counts = observer.new_counts()
+        if steps or digests or counts or stalled or quiet or findings or due:
             self._was_stalled, self._first_report_s = bool(stalled or quiet), math.inf
             self._quiet_until_s = now_s + telemetry_interval_s(group.formation.world_size)
             report = TelemetryReport(
@@ -165,7 +167,7 @@ class RankMonitor:
                 probe_address=self._probe.address if self._probe is not None else "",
                 steps=steps,
                 digests=digests,
-                counts=observer.new_counts(),
+                counts=counts,
                 stalled=stalled,
                 quiet=quiet,
                 findings=findings,
@@ -173,12 +175,16 @@ class RankMonitor:
             )
             self._coordinator.send(report)
 
-    def _receive(self, message: ProbeOrder | StackRequest | RestartOrder) -> None:
+    def _receive(self, message: ProbeOrder | StackRequest | RestartOrder | TimingOrder) -> None:
         group = self._group
         if group is None or message.epoch != group.epoch:
             return
         if isinstance(message, RestartOrder):
             self._restart(group, message.failures)
+            return
+        if isinstance(message, TimingOrder):
+            if self._observer is not None:
+                self._observer.order_timing()
             return
         task = asyncio.get_running_loop().create_task(self._answer(group, message))
         self._tasks.add(task)

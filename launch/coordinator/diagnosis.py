@@ -16,6 +16,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StackReply,
     StackRequest,
     TelemetryReport,
+    TimingOrder,
 )
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, ProbeEvent, SlowdownEvent
@@ -24,7 +25,7 @@ from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import hardware_text, script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait
-from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, Send
+from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, Send, TimeSteps
 
 AgentMessage = TelemetryReport | ProbeResult | StackReply
 
@@ -88,6 +89,9 @@ class JobDiagnosis:
         for output in outputs:
             if isinstance(output, Send):
                 self._send(output.node, output.message)
+            elif isinstance(output, TimeSteps):
+                for node in output.nodes:
+                    self._send(node, TimingOrder(self._rules.epoch))
             elif isinstance(output, Measured):
                 delays = tuple((*link, round(delay, 6)) for link, delay in output.delays.items())
                 self._log(ProbeEvent(nbytes=PROBE_BYTES, delays=delays))

@@ -29,6 +29,11 @@ class Operator:
     position: int  # of its process group among the arguments; its inputs come just before
 
     @property
+    def is_transfer(self) -> bool:
+        """Whether it is a send or a receive."""
+        return self.operation in ("send", "recv")
+
+    @property
     def backend_kernel(self) -> Kernel:
         """The backend's own kernel, which runs below all layers."""
         kernel: Kernel = getattr(torch.ops.c10d, self.name).default._handle.redispatch_boxed
@@ -62,32 +67,71 @@ OPERATORS = (
 )
 _NEWER_OPERATORS = (Operator("gather_into_tensor_", "gather", 2),)  # since torch 2.14
 
-_layers: list[Layer] = []
-_registered = ExitStack()
+
+class _Kernels:
+    """The layers on the operators for transfers, or on those for collectives."""
+
+    def __init__(self, transfers: bool) -> None:
+        self._transfers = transfers
+        self._layers: list[Layer] = []
+        self._registered = ExitStack()
+        self._handles: list[Any] = []  # of the registered kernels
+        self._removed: list[Any] = []  # of those removed last
+
+    @contextmanager
+    def with_layer(self, layer: Layer) -> Iterator[None]:
+        self._layers.append(layer)
+        try:
+            self._register()
+            yield
+        finally:
+            self._layers.remove(layer)
+            self._register()
+
+    def _register(self) -> None:
+        if self._handles:
+            self._removed, self._handles = self._handles, []
+        self._registered.close()
+        if not self._layers:
+            return
+        c10d = library("c10d", self._registered)
+        newer = (one for one in _NEWER_OPERATORS if hasattr(torch.ops.c10d, one.name))
+        for operator in (*OPERATORS, *newer):
+            if operator.is_transfer != self._transfers:
+                continue
+            kernel = lowest = operator.backend_kernel
+            for layer in reversed(self._layers):
+                kernel = layer(operator, kernel)
+            if kernel is not lowest:
+                c10d.impl(operator.name, never_compiled(kernel), KEY, with_keyset=True)
+                self._handles.append(handle_of(f"c10d::{operator.name}"))
+
+
+_collectives, _transfers = _Kernels(transfers=False), _Kernels(transfers=True)
 
 
 @contextmanager
-def intercepting(layer: Layer) -> Iterator[None]:
-    """Pass all collectives through ``layer``, below the layers that exist already."""
-    _layers.append(layer)
-    try:
-        _register()
+def intercepting(
+    layer: Layer, *, collectives: bool = True, transfers: bool = True
+) -> Iterator[None]:
+    """Pass collectives, and sends and receives, through ``layer``, below the existing layers."""
+    with ExitStack() as undo:
+        if collectives:
+            undo.enter_context(_collectives.with_layer(layer))
+        if transfers:
+            undo.enter_context(_transfers.with_layer(layer))
         yield
-    finally:
-        _layers.remove(layer)
-        _register()
 
 
-def _register() -> None:
-    _registered.close()
-    c10d = library("c10d", _registered)
-    newer = (one for one in _NEWER_OPERATORS if hasattr(torch.ops.c10d, one.name))
-    for operator in (*OPERATORS, *newer) if _layers else ():
-        kernel = lowest = operator.backend_kernel
-        for layer in reversed(_layers):
-            kernel = layer(operator, kernel)
-        if kernel is not lowest:
-            c10d.impl(operator.name, never_compiled(kernel), KEY, with_keyset=True)
+def handle_of(operator: str) -> Any:
+    """A reference to the operator's kernel, to be kept for a while after the kernel's removal.
+
+    Another thread may have looked the kernel up, and wait for the GIL to run it.  torch would free
+    it under that thread.
+    """
+    core: Any = torch._C
+    find = getattr(core, "_dispatch_get_computed_kernel_for_dispatch_key", None)
+    return find and find(operator, getattr(core.DispatchKey, KEY))
 
 
 def keys_below() -> Any:

@@ -1,5 +1,6 @@
 """A job with few launches, so its host runs ahead. Options are in ``diagnosis.json``."""
 
+import functools
 import hashlib
 import json
 import os
@@ -58,11 +59,11 @@ def capture_a_graph():
 
 def slow_gather(seconds):
     """The backend keeps the host inside the call, as NCCL does while it connects."""
-    from ftrain.runtime.base.collective_kernels import intercepting
-
-    one = torch.ones(1, device=device)
-    with intercepting(lambda _, below: lambda *args: time.sleep(seconds) or below(*args)):
-        dist.gather(one, None if rank else [one.clone(), one.clone()])
+    one, world, last = torch.ones(1, device=device), dist.group.WORLD, 2**62
+    sleep = functools.partial(next, map(time.sleep, [seconds]))  # without a Python frame
+    world.register_pre_hook(last, sleep)  # after the flight recorder's
+    dist.gather(one, None if rank else [one.clone(), one.clone()])
+    world.unregister_pre_hook(last)
 
 
 synchronizations = []

@@ -7,8 +7,10 @@ from pathlib import Path
 from statistics import median
 
 import pytest
+import torch
 from gpu_controls import EMULATED
 from launching import launched, rows
+from test_sampled_steps import calls_of_each_step, of_collectives, untimed
 
 from ftrain.launch.cli import commands
 
@@ -75,19 +77,29 @@ def test_a_gpu_that_waits_for_a_slow_snapshot_is_not_stuck(tmp_path):
 
 
 @pytest.mark.end_to_end
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
+def test_most_steps_of_ddp_and_fsdp2_call_no_ftrain_function_for_a_collective(tmp_path):
+    for steps in calls_of_each_step(tmp_path):
+        for calls in untimed(steps):  # all that runs is the one mark where backward begins
+            assert calls["ftrain.checkpoint.device:timing_event_in"] == 1
+            assert calls["ftrain.runtime.extensions.diagnosis.wrapper:call"] == 1
+            assert set(of_collectives(calls).values()) == {1}
+
+
+@pytest.mark.end_to_end
 def test_only_the_first_gather_gets_time_to_connect(tmp_path):
-    options = {"steps": 12, "slow_gathers_at": [5, 8], "log_from": 0}
+    options = {"steps": 20, "slow_gathers_at": [13, 16], "log_from": 0}
     launch = run(
         tmp_path, "--nproc-per-node=2", "detection.hang_s=3", "detection.hang_steps=1", **options
     )
     [found] = [one for one in launch.events("verdict") if one["action"] == "restart"]
-    assert (found["syndrome"], found["step"]) == ("communication_hang", 8)
+    assert (found["syndrome"], found["step"]) == ("communication_hang", 16)
 
 
 @pytest.fixture(scope="module")
 def plain_weights(tmp_path_factory):
     folder = tmp_path_factory.mktemp("plain")
-    (folder / "diagnosis.json").write_text('{"plain": true, "steps": 12}')
+    (folder / "diagnosis.json").write_text('{"plain": true, "steps": 18}')
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     subprocess.run([*command, JOB], cwd=folder, check=True, timeout=TIMEOUT_S)
@@ -96,7 +108,8 @@ def plain_weights(tmp_path_factory):
 
 @pytest.mark.end_to_end
 def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, capsys):
-    options = {"steps": 12, "fault_at": 5, "faulty_s": 3600, "log_from": 0}
+    """The first time, it sticks in a step that is not timed."""
+    options = {"steps": 18, "fault_at": 14, "faulty_s": 3600, "log_from": 0}
     launch = run(tmp_path, *WITH_A_SPARE, *IMPATIENT, **options)
     assert results(tmp_path, "weights") == plain_weights
     verdicts = [one for one in launch.events("verdict") if one["action"] == "restart"]
@@ -114,13 +127,13 @@ def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, 
 @pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "options",
-    [{"backend": "nccl2", "fsdp": True, "evaluation_at": 4}, {"item": True}],
+    [{"backend": "nccl2", "fsdp": True, "evaluation_at": 12}, {"item": True}],
     ids=["nccl2", "the host is blocked before the collective"],
 )
 def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, options):
-    options |= {"steps": 12, "graph_at": 2, "evaluation_s": 5}
+    options |= {"steps": 20, "graph_at": 2, "evaluation_s": 5}
     tokens = "detection.node_failures_max=1", *IMPATIENT
-    launch = run(tmp_path, *WITH_A_SPARE, *tokens, fault_at=8, faulty_s=3600, **options)
+    launch = run(tmp_path, *WITH_A_SPARE, *tokens, fault_at=16, faulty_s=3600, **options)
     [incident] = launch.events("incident")
     assert incident["cause"].startswith("the GPU of rank 1 (node 1) is stuck")
     assert quarantined(launch) == [1]
@@ -134,9 +147,9 @@ def test_a_slow_gpu_is_named(tmp_path, fsdp):
     options = {"gpu_s": 0.2, "uneven": 0.05, "fault_at": 15, "faulty_s": 0.8, "fsdp": fsdp}
     # After the verdict. A host that logs nothing may be a whole interval ahead at the swap, and
     # steps that no GPU has finished leave the restart check nothing to compare.
-    options["log_from"] = 28
+    options["log_from"] = 34
     tokens += ("detection.digest_every_steps=1",)
-    launch = run(tmp_path, *tokens, steps=27 if fsdp else 54, **options)
+    launch = run(tmp_path, *tokens, steps=33 if fsdp else 60, **options)
     first, *_ = verdicts = launch.events("verdict")
     assert {(one["syndrome"], *one["ranks"]) for one in verdicts} == {("noncommunication_slow", 1)}
     assert (first["evidence"]["section"], first["action"]) == ("compute", "report")

@@ -24,8 +24,19 @@ def test_torch_has_every_private_interface_that_ftrain_uses():
 def test_collectives_are_recorded_without_the_flight_recorder(tmp_path, backend):
     if backend == "nccl2" and not hasattr(torch.distributed, "ProcessGroupNCCL2"):
         pytest.skip("needs torch 2.14")
-    command = [sys.executable, JOB, backend, str(tmp_path / "store")]
-    environment = os.environ | {"TORCH_FR_BUFFER_SIZE": "0"}
+    run_two_ranks(tmp_path, JOB, backend, os.environ | {"TORCH_FR_BUFFER_SIZE": "0"})
+
+
+@pytest.mark.gpus(2)
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
+def test_the_flight_recorder_explains_steps_that_are_not_timed(tmp_path):
+    paths = [*filter(None, [os.environ.get("PYTHONPATH")]), str(Path(__file__).parent)]
+    job = str(Path(JOB).with_name("sampled_job.py"))
+    run_two_ranks(tmp_path, job, "nccl", os.environ | {"PYTHONPATH": os.pathsep.join(paths)})
+
+
+def run_two_ranks(folder, job, backend, environment):
+    command = [sys.executable, job, backend, str(folder / "store")]
     with (
         subprocess.Popen([*command, "0"], env=environment) as first,
         subprocess.Popen([*command, "1"], env=environment) as second,

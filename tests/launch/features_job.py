@@ -27,7 +27,7 @@ IN_STEPS = {
     1: "runtime.step.observers.resizing:per_rank_entries",
     2: "runtime.extensions.numerics.spikes:unscaled",
     3: "runtime.extensions.numerics.origin:local_part",
-    4: "runtime.extensions.diagnosis.recorder:CollectiveRecorder.submitted",
+    4: "runtime.extensions.diagnosis.step_timer:StepTimer.end_wait",
     5: "runtime.extensions.trackers.history:History.step_ended",
     6: "runtime.step.observers.budget:BudgetObserver._measure",
     7: "runtime.extensions.checks.restart.observer:step_digest",

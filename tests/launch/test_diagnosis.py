@@ -1,4 +1,7 @@
-"""Faults in real processes on several nodes get the right verdict and the right action."""
+"""Faults in real processes on several nodes get the right verdict and the right action.
+
+A generation's first ten steps are timed, so the faults come later, in steps that are not.
+"""
 
 import json
 import re
@@ -59,19 +62,19 @@ def require_same_verdicts_offline(launch, capsys):
 
 @pytest.mark.end_to_end
 def test_a_deadlock_across_nodes_is_restarted(tmp_path, capsys):
-    with job(tmp_path, 12, "--local-nodes=2", HANG, bugs={8: "deadlock"}) as launch:
-        ends_undisturbed(launch, 12)
+    with job(tmp_path, 18, "--local-nodes=2", HANG, bugs={14: "deadlock"}) as launch:
+        ends_undisturbed(launch, 18)
         assert re.search(r"^step \d+: deadlock, the ranks wait", launch.shown, re.MULTILINE)
     [deadlock] = hangs(launch.run_dir)
     assert (deadlock["syndrome"], deadlock["action"]) == ("mismatched_collectives", "restart")
-    assert (deadlock["ranks"], deadlock["step"]) == ([0, 1], 8)
+    assert (deadlock["ranks"], deadlock["step"]) == ([0, 1], 14)
     line = SOURCE.splitlines().index("def deadlock():") + 2
     for rank, stack in deadlock["stacks"].items():  # a rank without a core may send none in time
         assert "in deadlock" in stack
         assert f"rank {rank} is at train.py line {line}" in launch.shown
     require_same_verdicts_offline(launch, capsys)
     assert commands.main(["diagnose", str(launch.run_dir), "detection.slow_ratio=1000"]) == 0
-    assert capsys.readouterr().out == f"step 8: mismatched_collectives: {deadlock['text']}\n"
+    assert capsys.readouterr().out == f"step 14: mismatched_collectives: {deadlock['text']}\n"
     assert commands.main(["diagnose", str(launch.run_dir), "slow_ratio=2"]) == 2
     assert commands.main(["diagnose", str(tmp_path / "missing")]) == 2
 
@@ -79,14 +82,14 @@ def test_a_deadlock_across_nodes_is_restarted(tmp_path, capsys):
 @pytest.mark.end_to_end
 def test_hangs_are_told_apart_while_the_waiting_host_spins(tmp_path):
     faults = schedule(
-        "kind:hung_loader,rank:1,at_step:14",
-        "kind:sigstop,rank:0,at_step:20",
-        "kind:gil_hang,rank:1,at_step:26",
+        "kind:hung_loader,rank:1,at_step:32",
+        "kind:sigstop,rank:0,at_step:47",
+        "kind:gil_hang,rank:1,at_step:63",
     )
     tokens = "--local-nodes=2", "detection.loader_stall_s=2", "detection.node_failures_max=0"
-    bugs = {4: "mismatch_while_spinning", 9: "evaluation"}
-    with job(tmp_path, 29, *tokens, HANG, faults, bugs=bugs, spin=True) as launch:
-        ends_undisturbed(launch, 29)
+    bugs = {14: "mismatch_while_spinning", 27: "evaluation"}
+    with job(tmp_path, 66, *tokens, HANG, faults, bugs=bugs, spin=True) as launch:
+        ends_undisturbed(launch, 66)
     restarts = [one for one in hangs(launch.run_dir) if one["action"] == "restart"]
     assert [(one["syndrome"], one["ranks"]) for one in restarts] == [
         ("mismatched_collectives", [0, 1]),
@@ -139,18 +142,18 @@ def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
 @pytest.mark.end_to_end
 @pytest.mark.waits
 def test_mismatches_and_a_cut_link_are_shown_as_they_are_logged(tmp_path, capsys):
-    bugs = {5: "mismatch_in_an_evaluation", 11: "skip"}
+    bugs = {14: "mismatch_in_an_evaluation", 29: "skip"}
     tokens = "--local-nodes=2", HANG, "detection.digest_every_steps=1"
     with job(tmp_path, 10**6, *tokens, bugs=bugs) as launch:
         wait_for(lambda: len(events(launch.run_dir, "incident")) == 2, 120)
-        train_on(launch.run_dir, 10)
+        train_on(launch.run_dir, 14)
         with injected(launch, "kind=cut_link", "node=1", "peer=0", "direction=both"):
             wait_for(lambda: "Training needs the link to return" in launch.shown, 120)
             verdict(launch.run_dir, "communication_hang")
     different, skipped, cut = found = hangs(launch.run_dir)[:3]
     assert "called barrier where rank 1 called broadcast of 16 bytes" in different["text"]
     assert skipped["syndrome"] == "mismatched_collectives"
-    assert (skipped["ranks"], skipped["step"]) == ([1], 11)
+    assert (skipped["ranks"], skipped["step"]) == ([1], 29)
     assert (cut["location"], cut["nodes"], cut["action"]) == ("link", [0, 1], "restart")
     causes = [one["cause"] for one in events(launch.run_dir, "incident")]
     assert causes[:2] == [different["text"], skipped["text"]]

@@ -23,7 +23,7 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
 from ftrain.recovery.protocol.diagnosis.links import delay_matrix, locate, probe_peers
-from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Send
+from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Send, TimeSteps
 from ftrain.recovery.protocol.diagnosis.transfers import _Recent
 
 SEEDS = range(12)
@@ -37,6 +37,7 @@ class Job:
         self.ranks, self.chance = ranks, random.Random(seed)
         self.now_s, self.step, self.epoch = 1000.0, 0, 1
         self.verdicts, self.losses, self.probes = [], [], 0
+        self.orders = []  # the steps at which all ranks were told to time their steps
         self.delays, self.silent, self.hangs = {}, set(), EarlierHangs()
 
     def report(self, rank, **fields):
@@ -51,6 +52,9 @@ class Job:
                 self.verdicts.append(output)
             elif isinstance(output, TimeLost):
                 self.losses.append(output)
+            elif isinstance(output, TimeSteps):
+                assert sorted(output.nodes) == list(range(self.ranks))
+                self.orders.append(self.step)
             elif isinstance(output, Send):
                 self.probes += 1
                 node, order = output.node, output.message
@@ -76,6 +80,12 @@ class Job:
             self.now_s, self.step = self.now_s + total_s, self.step + 1
             for row in self.chance.sample(rows, len(rows)):
                 self.report(row.rank, steps=(replace(row, waiting_s=total_s - row.busy_s),))
+
+    def sample(self, samples, **times):
+        """Steps of which only every 61st is timed."""
+        for _ in range(samples):
+            self.now_s, self.step = self.now_s + 6, self.step + 60
+            self.train(1, stands_for=lambda row: 1, **times)
 
     def stall(self, seconds, *states):
         """Polls in which these ranks stay as they are; ``idle_s=1`` stands for "all the time"."""
@@ -627,3 +637,52 @@ def test_the_running_median_of_transfer_times_is_that_of_the_newest_values():
     for count, value in enumerate(values, 1):
         recent.add(value)
         assert recent.median == median(values[:count][-128:])
+
+
+def test_a_few_late_samples_give_no_verdict_but_have_every_step_timed():
+    job = Job()
+    job.train(10)
+    job.sample(20)
+    job.sample(2, compute={2: 0.15})
+    assert job.orders == []
+    job.sample(6, compute={2: 0.15})
+    assert job.orders
+    assert job.verdicts == []  # they stand for 1.2 s, and not for the steps between them
+    job.train(3, compute={2: 0.15}, stands_for=lambda row: 1)
+    assert job.only().ranks == (2,)
+
+
+def test_the_orders_end_although_a_rank_stays_slow_and_the_sample_then_gives_its_cost():
+    job = Job()
+    job.train(1000, compute={2: 0.2}, jitter=0)
+    assert job.only().ranks == (2,)
+    assert 128 < max(job.orders) < 400
+    orders, lost_s = len(job.orders), sum(one.lost_s for one in job.losses)
+    job.sample(20, compute={2: 0.2}, jitter=0)
+    assert len(job.orders) == orders
+    added_s = sum(one.lost_s for one in job.losses) - lost_s
+    assert added_s == pytest.approx(20 * 61 * 0.1, abs=5)
+
+
+def presumed(state):
+    """As torch's flight recorder shows a GPU's collective."""
+    pending = tuple(replace(one, presumed=True, first_use=False) for one in state.pending)
+    groups = tuple(replace(one, from_torch=True) for one in state.groups)
+    return replace(state, pending=pending, groups=groups, gpu_stalled_s=10.0)
+
+
+@pytest.mark.parametrize(("ranks", "verdicts"), [(2, 1), (3, 0)])
+def test_a_collective_that_gpus_may_not_have_reached_hangs_only_if_no_rank_works(ranks, verdicts):
+    job = Job(ranks)
+    job.train(10)
+    job.stall(8, *(presumed(stalled(rank, waits="all_reduce", world=2)) for rank in (0, 1)))
+    assert len(job.verdicts) == verdicts
+    assert all(one.text.endswith("unless a GPU is stuck just before it") for one in job.verdicts)
+
+
+def test_counts_from_torch_are_not_compared_with_recorded_ones():
+    job = Job(3)
+    job.train(10)
+    from_torch = presumed(stalled(0, 7, waits="broadcast", world=3))
+    job.stall(8, from_torch, stalled(1, 7, waits="all_reduce", world=3))
+    assert job.verdicts == []

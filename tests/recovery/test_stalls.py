@@ -2,6 +2,7 @@
 
 import pytest
 
+from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective
 from ftrain.comms.rank_tables import RankTables, Status
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.protocol.watchdog import RankSample
@@ -56,6 +57,30 @@ def test_an_enqueued_collective_is_progress():
     tables.enqueue(tables.add_group(7, 0, 1, 2), 1, 0, 64, Status.PENDING, 0)
     assert watch(tracker, range(5, 7)) is None
     assert [one.group for one in watch(tracker, range(7, 9)).pending] == [7]
+
+
+def test_a_rank_that_has_yet_to_read_torchs_recorder_gives_evidence_only_if_it_cannot():
+    page = TelemetryPage(-1)
+    page[Word.COLLECTIVES_UNREAD] = 1
+    tracker = StallTracker(page)
+    assert watch(tracker, range(9)) is None
+    for changes in ({"state": "T"}, {"alive": False}):
+        sample = RankSample(rank=0, gil_beat=9, **changes)
+        state = tracker.update(9 * POLL_NS, sample, POLL_NS, lambda: (0, 0))
+        assert state.frozen or state.exited
+
+
+def test_reading_torchs_recorder_is_no_progress_but_a_change_of_its_counters_is():
+    page = TelemetryPage(-1)
+    tracker, tables = StallTracker(page), RankTables(page)
+    watch(tracker, range(5))
+    group = GroupProgress(7, 0, 1, 2, 5, 4, 0, 64, 1000, from_torch=True)
+    pending = PendingCollective(7, 5, "gather", 64, awaited=False, first_use=True, presumed=True)
+    tables.set_read_groups([(group, pending)])
+    state = watch(tracker, range(5, 9))
+    assert (state.stalled_s, state.groups, state.pending) == (2, (group,), (pending,))
+    tables.note_activity()
+    assert watch(tracker, range(9, 10)) is None
 
 
 def test_a_rank_whose_diagnosis_has_failed_gives_no_evidence():

@@ -218,12 +218,16 @@ class HangRules:
             timeout = self._transit_timeout(wait, states)
             if waited_s <= timeout.seconds:
                 continue
+            if wait.presumed and self._another_may_proceed(wait.members):
+                continue
             if not self.probed and waited_s < 2 * self.timeout_s:
                 continue
             what = f"{wait.name} has not completed for {waited_s:.1f} s ({timeout.setting})"
             fault = self.link_fault
             if fault is None or not fault.cut:
                 text = f"{what}, although {self._name(wait.members)} have all entered it"
+                if wait.presumed:
+                    text += ", unless a GPU is stuck just before it"
                 found = self._restart(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
                 return replace(found, location=Location.UNKNOWN)
             text = f"{fault.name} is cut: {what}"
@@ -278,6 +282,8 @@ class HangRules:
             least = self._timeout("user_stall_s" if compiles else "user_warn_s")
             timeout = max(self._extended(timeout, ranks), least)
         if not waits or min(map(self._waited_s, waits)) <= timeout.seconds:
+            return None
+        if any(wait.presumed for wait in waits) and self._another_may_proceed(ranks):
             return None
         steps = "; ".join(
             f"{self._name(ranks & w.pending.keys())} in {w.name} for {self._name(w.absent & ranks)}"

@@ -33,6 +33,7 @@ class Delay:
     in_loading: bool
     weight: int  # steps that this one stands for
     began_s: float  # the sum of the earlier steps' lengths
+    steps_before: int = 0  # that were timed
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,11 @@ class Pattern:
         return 2 * sum(one.in_loading for one in self.delays) > len(self.delays)
 
     @property
+    def steps(self) -> int:
+        """The timed steps from the first delay to the last."""
+        return self.delays[-1].steps_before - self.delays[0].steps_before + 1
+
+    @property
     def gaps(self) -> list[int]:
         """The steps from each delay to the next."""
         return [later.step - earlier.step for earlier, later in pairwise(self.delays)]
@@ -65,6 +71,7 @@ class DelayTest:
         self._margin = slow_ratio - 1
         self._delays: deque[Delay] = deque(maxlen=_DELAYS_KEPT)
         self._clock_s = 0.0
+        self._steps = 0
 
     def step(
         self, rows: Sequence[StepTimes], expected: Mapping[int, tuple[float, float]], weight: int
@@ -72,12 +79,14 @@ class DelayTest:
         """Take a step of two or more ranks, with each one's expected own time and loading time."""
         *_, second, row = sorted(rows, key=lambda row: row.busy_s - expected[row.rank][0])
         began_s, self._clock_s = self._clock_s, self._clock_s + row.total_s * weight
+        self._steps += weight
         others_s = max(0.0, second.busy_s - expected[second.rank][0])
         delay_s = row.busy_s - expected[row.rank][0] - others_s - row.cpu_wait_s
         if delay_s <= max(_DELAY_S_MIN, self._margin * (row.total_s - delay_s)):
             return None
         in_loading = row.loading_s - expected[row.rank][1] > delay_s / 2
-        self._delays.append(Delay(row.rank, row.step, delay_s, in_loading, weight, began_s))
+        delay = Delay(row.rank, row.step, delay_s, in_loading, weight, began_s, self._steps - 1)
+        self._delays.append(delay)
         pattern = self._pattern(len(rows))
         if pattern and row.rank == min(one.rank for one in rows) and _may_be_scheduled(pattern):
             return None

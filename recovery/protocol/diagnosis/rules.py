@@ -42,6 +42,8 @@ _PROBE_S_MAX = 3.0  # for all agents to answer
 _PROBE_AT_SHARE = 0.3  # of the hang timeout, so that the result is there in time
 _QUICK_PROBES = 4  # in a row that find nothing; the pause then doubles
 _PROBE_PAUSE_S = (2.0, 300.0)
+_ORDER_EVERY_S = 1.0
+_ORDERS_LAST_STEPS, _ORDERS_LAST_S = 128, 60.0  # after both, the sample has to do
 _SET_UP_PROBE_S = 10.0  # between probes, while ranks wait to connect after a communication hang
 
 
@@ -60,7 +62,14 @@ class Measured:
     delays: dict[Link, float]
 
 
-Output = Diagnosis | TimeLost | Send | Measured | LongWait
+@dataclass(frozen=True, slots=True)
+class TimeSteps:
+    """The ranks of these nodes are to time their next steps, because a test is undecided."""
+
+    nodes: tuple[int, ...]
+
+
+Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps
 
 
 class DiagnosisRules:
@@ -132,6 +141,7 @@ class _Generation:
         self._reported_hangs: set[tuple[tuple[int, ...], int]] = set()
         self._in_transit_s = 0.0  # how long the ranks have been stalled in a transfer
         self._probes = _Probes()
+        self._orders = _TimingOrders()
         # From a communication hang until ranks complete a step again.
         self._suspects_link: bool = previous is not None and previous._suspects_link
         self._set_up_probed_s = -math.inf
@@ -208,18 +218,22 @@ class _Generation:
                 yield found
         for row in sorted(report.steps, key=lambda row: row.step):
             if row.step > self._last_step:
-                yield from self._add_step(row)
+                yield from self._add_step(now_s, row)
 
-    def _add_step(self, row: StepTimes) -> Iterator[Output]:
+    def _add_step(self, now_s: float, row: StepTimes) -> Iterator[Output]:
         rows = self._open_steps.setdefault(row.step, {})
         rows[row.rank] = row
         if len(rows) == self._world_size:
-            weight = min(row.step - self._last_step, _WEIGHT_MAX) if self._last_step >= 0 else 1
+            span = min(row.step - self._last_step, _WEIGHT_MAX) if self._last_step >= 0 else 1
+            weight = min(span, max(one.stands_for or span for one in rows.values()))
             self._last_step, self._suspects_link = row.step, False
             self._open_steps = {s: rest for s, rest in self._open_steps.items() if s > row.step}
             complete = [rows[rank] for rank in sorted(rows)]
-            yield from self._stragglers.step(complete, weight)
-            yield from self._transfers.step(complete, weight)
+            yield from self._stragglers.step(complete, weight, span)
+            yield from self._transfers.step(complete, weight, span)
+            undecided = self._stragglers.undecided or self._transfers.undecided
+            if self._orders.is_due(now_s, row.step, undecided):
+                yield TimeSteps(tuple(self._reports))
         elif len(self._open_steps) > _OPEN_STEPS_MAX:
             del self._open_steps[min(self._open_steps)]
 
@@ -283,6 +297,26 @@ class _Generation:
         for node in nodes:
             peers = tuple((peer, addresses[peer]) for peer in probe_peers(nodes, node))
             yield Send(node, ProbeOrder(self.epoch, number, peers))
+
+
+class _TimingOrders:
+    """Repeats the order to time every step while a test is undecided, but not for ever."""
+
+    def __init__(self) -> None:
+        self._began: tuple[float, int] | None = None  # time and step
+        self._ordered_s = -math.inf
+
+    def is_due(self, now_s: float, step: int, undecided: bool) -> bool:
+        if not undecided:
+            self._began = None
+            return False
+        began_s, began_step = self._began = self._began or (now_s, step)
+        if now_s - began_s > _ORDERS_LAST_S and step - began_step > _ORDERS_LAST_STEPS:
+            return False
+        if now_s - self._ordered_s < _ORDER_EVERY_S:
+            return False
+        self._ordered_s = now_s
+        return True
 
 
 class _Probes:

@@ -12,6 +12,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from statistics import median, median_low
 
 from ftrain.comms.protocol.diagnosis_messages import StepTimes
@@ -29,6 +30,7 @@ _EXCESS_S_MIN = 0.002
 _LATE_WHEN_SLOW = 0.9  # share of a slow rank's steps that are late
 _LATE_BY_CHANCE = (0.1, 0.7)  # bounds on that share for a healthy rank
 _SCORE = 15.0  # log-likelihood ratio for a verdict: 7 late steps in a row if no other rank has any
+_UNDECIDED_SCORE = 6.0  # three of them; from here on a sample of the steps is too slow
 _DURATION_S = 1.5  # of the run of late steps
 _CPU_WAIT_DURATION_S = 15.0  # the same if the rank only lacks a core, as happens on a busy host
 _RECOVERED_STEPS = 10  # on time, and for `_DURATION_S`
@@ -76,8 +78,20 @@ class StragglerRules:
         self._steps = 0
         self._with_peers: set[int] = set()  # ranks that share their role
 
-    def step(self, rows: Sequence[StepTimes], weight: int) -> Iterator[Diagnosis | TimeLost]:
-        """Take one step of all ranks, which stands for ``weight`` steps."""
+    @property
+    def undecided(self) -> bool:
+        """Whether a rank has a verdict, or has been late too often for chance."""
+        least = _UNDECIDED_SCORE + math.log(max(2, len(self._tracks)) / 2)
+        return any(track.verdict or track.score >= least for track in self._tracks.values())
+
+    def step(
+        self, rows: Sequence[StepTimes], weight: int, span: int = 0
+    ) -> Iterator[Diagnosis | TimeLost]:
+        """Take one step of all ranks, which stands for ``weight`` steps.
+
+        For the cost of a rank that has its verdict, a sampled step stands for the ``span`` steps
+        since the previous one.
+        """
         roles: dict[int, list[StepTimes]] = defaultdict(list)
         for row in rows:
             roles[row.role].append(row)
@@ -90,12 +104,13 @@ class StragglerRules:
             track, by = self._tracks[row.rank], late[row.rank]
             chance = (rates - track.late_rate) / max(1, len(rows) - 1)
             chance = min(max(1.5 * chance, _LATE_BY_CHANCE[0]), _LATE_BY_CHANCE[1])
+            steps = max(weight, span) if track.verdict else weight
             if by is not None and by.excess_s >= worst_s:  # the step waits for the slowest only
-                track.lost_s += by.excess_s * weight
+                track.lost_s += by.excess_s * steps
             if track.verdict is None:
                 yield from self._test(track, row, by, chance, weight, len(rows))
             else:
-                yield from self._follow(track, track.verdict, row.total_s * weight, by)
+                yield from self._follow(track, track.verdict, row.total_s * steps, by)
         for role, peers in roles.items():
             if len(peers) > 1 and (
                 pattern := self._delay_tests[role].step(peers, expected, weight)
@@ -218,11 +233,12 @@ class StragglerRules:
     def _intermittent_verdict(self, rank: int, pattern: Pattern) -> Diagnosis:
         track, since_step, lost_s = self._tracks[rank], pattern.delays[0].step, pattern.lost_s
         section = "data loading" if pattern.in_loading else "compute"
-        steps = sum(pattern.gaps) + 1
+        steps = pattern.steps
         late_steps = min(steps, sum(one.weight for one in pattern.delays))
         ratio = pattern.duration_s / max(pattern.duration_s - lost_s, 1e-6)
         track.lost_s, track.late_rate = lost_s, 0.0
-        track.recovered_steps = max(_RECOVERED_STEPS, _RECOVERED_GAPS * max(pattern.gaps))
+        gaps = (b.steps_before - a.steps_before for a, b in pairwise(pattern.delays))
+        track.recovered_steps = max(_RECOVERED_STEPS, _RECOVERED_GAPS * max(gaps))
         track.verdict = Diagnosis(
             syndrome=Syndrome.NONCOMMUNICATION_SLOW,
             text=f"{name_ranks([rank], self._node_of)} has been slow in {section} in {late_steps} "

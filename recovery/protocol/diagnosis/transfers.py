@@ -83,8 +83,17 @@ class TransferRules:
             _BOUND_SHARE * self._totals_s.median, 10 * _EXCESS_S_MIN
         )
 
-    def step(self, rows: Sequence[StepTimes], weight: int) -> Iterator[Diagnosis | TimeLost]:
-        """Take one step of all ranks, which stands for ``weight`` steps."""
+    @property
+    def undecided(self) -> bool:
+        """Whether a link has a verdict, or transfers have been slow more than once."""
+        return self._verdict is not None or (self.suspect and self._slow_steps > 1)
+
+    def step(
+        self, rows: Sequence[StepTimes], weight: int, span: int = 0
+    ) -> Iterator[Diagnosis | TimeLost]:
+        """Take one step of all ranks; ``weight`` and ``span`` are as for the stragglers."""
+        if self._verdict is not None:
+            weight = max(weight, span)
         transfer_s = min(row.waiting_s for row in rows)
         total_s = min(row.total_s for row in rows)
         self._step = rows[0].step

@@ -40,6 +40,11 @@ class Wait:
         """The operation and its sequence number, as in "all_reduce 12"."""
         return f"{self.operation.operation} {self.sequence}"
 
+    @property
+    def presumed(self) -> bool:
+        """Whether a waiting rank's GPU may in truth be held up by something before it."""
+        return any(one.presumed for one in self.pending.values())
+
     def odd_ranks(self) -> tuple[int, ...]:
         """The ranks whose call differs from the majority's; all of them without a majority."""
         calls = {
@@ -142,14 +147,17 @@ def _waits(stalled: Mapping[int, StalledRank]) -> Iterator[Wait]:
     pending: dict[tuple[int, int], dict[int, PendingCollective]] = defaultdict(dict)
     entered: dict[int, dict[int, int]] = defaultdict(dict)
     shapes: dict[int, GroupProgress] = {}
+    numberings: dict[int, set[bool]] = defaultdict(set)
     for rank, state in stalled.items():
         for group in state.groups:
             entered[group.group][rank] = group.entered
             shapes[group.group] = group
+            numberings[group.group].add(group.from_torch)
         for one in () if state.frozen or state.exited else state.pending:
             pending[one.group, one.sequence][rank] = one
     for (number, sequence), ranks in sorted(pending.items()):
-        if number not in shapes:
+        # Counts can't be compared if only some ranks have torch's flight recorder on.
+        if len(numberings[number]) != 1:
             continue
         counts, members = entered[number], _members(shapes[number], stalled)
         absent = frozenset(r for r in members if r in stalled and counts.get(r, 0) < sequence)

@@ -301,6 +301,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "numerics.skips_max": _at_least(0),
     "numerics.rewinds_max": _at_least(0),
     "detection.slow_ratio": (lambda v: v > 1, "more than 1"),
+    "detection.record_collectives": (lambda v: v in ("sampled", "always"), "sampled or always"),
     "detection.stragglers": (lambda v: v in ("report", "swap"), "report or swap"),
     "detection.digest_every_steps": _at_least(0),
     "detection.loader_stall_s": (lambda v: v > 0, "more than 0"),

@@ -225,10 +225,22 @@ DIAGNOSIS = Feature(
     ),
     "slow ranks and hangs across nodes are not diagnosed",
     key="diagnosis",
-    changes="With several ranks: kernels on the `c10d` operators and `wait_tensor`, `Work.wait`, "
-    "`get_future`, `ProcessGroup._start_coalescing`, `_end_coalescing` and `Stream.wait_event`, to "
-    "record and time collectives. Two `ftrain_diagnosis` operators measure what that costs. "
-    "Threads follow the GPU and sample the main thread's stack",
+    changes="With several ranks: kernels on the `c10d` operators for sends and receives, "
+    "`ProcessGroup._start_coalescing` and `_end_coalescing`, to record transfers. In timed steps "
+    "also kernels on the other `c10d` operators and `wait_tensor`, `Work.wait`, `get_future` and "
+    "`Stream.wait_event`; in a step with transfers, `Work.wait` and `get_future`. On a GPU, "
+    "`torch.autograd._engine_run_backward`, to mark where backward begins. Two `ftrain_diagnosis` "
+    "operators measure the cost. Threads follow the GPU and sample the main thread's stack",
+)
+FLIGHT_RECORDER = Feature(
+    "reading torch's flight recorder",
+    (
+        "torch._C:_distributed_c10d._dump_fr_trace_json",
+        "torch._C:_dispatch_get_computed_kernel_for_dispatch_key",
+        "torch.autograd:_engine_run_backward",
+        f"{_C10D}:_world",
+    ),
+    "diagnosis records the collectives of every step, which costs CPU time",
 )
 IN_PLACE = Feature(
     "recovery.in_place",

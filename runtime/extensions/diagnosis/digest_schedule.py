@@ -20,7 +20,7 @@ class DigestSchedule:
 
     def __init__(self, every_steps: int | None, overhead_max: float) -> None:
         self.enabled = every_steps != 0
-        self._every_steps = every_steps or _EVERY_STEPS
+        self.every_steps = every_steps or _EVERY_STEPS
         self._share = _BUDGET_SHARE * overhead_max if every_steps is None else math.inf
         self._cost_s = math.inf  # the lowest, since the first digests also warm up
         self._newest: tuple[int, float] | None = None  # step and time
@@ -28,12 +28,12 @@ class DigestSchedule:
     def is_due(self, step: int, now_s: float, update_steps: int = 1) -> bool:
         """Whether boundary ``step``, which ends an update of ``update_steps``, gets a digest."""
         previous = step - update_steps
-        if not crossed(self._every_steps, previous, step):
+        if not crossed(self.every_steps, previous, step):
             return False
         if self._newest is None or self._cost_s < _CHEAP_S or step <= self._newest[0]:
             return True
         step_s = (now_s - self._newest[1]) / (step - self._newest[0])
-        longest_steps = self._every_steps  # that ends within this update
+        longest_steps = self.every_steps  # that ends within this update
         while longest_steps < step and crossed(2 * longest_steps, previous, step):
             longest_steps *= 2
         return longest_steps * step_s * self._share >= self._cost_s

@@ -35,6 +35,7 @@ class Mark:
     stream: device.Stream
     passed: bool = False
     opaque: bool = False  # a wait for an operation that is not recorded begins here
+    recorded_ns: int = 0  # by the wall clock, which torch's flight recorder uses too
 
 
 class GpuProgress:
@@ -75,7 +76,7 @@ class GpuProgress:
         try:
             if stream is None or device.in_cuda_graph():
                 return None
-            mark = Mark(device.timing_event_in(stream), stream)
+            mark = Mark(device.timing_event_in(stream), stream, recorded_ns=time.time_ns())
         except RuntimeError:  # the script's next CUDA call raises it too
             return None
         with self._lock:
@@ -96,6 +97,17 @@ class GpuProgress:
             with self._lock:
                 self._phases.append((mark, phase))
         return mark
+
+    def is_before(self, enqueued_ns: int) -> bool:
+        """Whether the GPU has yet to pass a mark from before that time.  Makes no CUDA call."""
+        with self._lock:
+            return any(marks[0].recorded_ns < enqueued_ns for marks in self._ahead.values())
+
+    def note_progress(self) -> None:
+        """The GPU has completed a collective between two marks."""
+        with self._lock:
+            self._since_ns = time.monotonic_ns()
+            self._page[Word.GPU_EVENTS_PASSED] += 1
 
     def publish(self) -> None:
         """Write what is known to the page.  Makes no CUDA call."""

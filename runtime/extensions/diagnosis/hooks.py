@@ -1,4 +1,8 @@
-"""Records a rank's collectives and its waits for them, without a change to the script."""
+"""Records and times a rank's collectives and its waits for them, without a change to the script.
+
+The hooks on collectives are installed only for timed steps.  Those on sends and receives stay,
+because gloo's flight recorder lacks them, and a script may make its first transfer in any step.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ from ftrain.runtime.base.collective_kernels import (
     Kernel,
     Operator,
     flat,
+    handle_of,
     intercepting,
     keys_below,
     library,
@@ -32,7 +37,7 @@ from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.recorder import CollectiveRecorder, Operation
 from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
 from ftrain.runtime.extensions.diagnosis.wrapper import RAISED, Begin, End, wrapped
-from ftrain.runtime.step.budget.hook_cost import CostAccount, dispatch_probes
+from ftrain.runtime.step.budget.hook_cost import CostAccount, HookCost, dispatch_probes
 
 _CPU = torch.device("cpu")
 _WITH_PEER = ("send", "recv_", "gather_", "gather_into_tensor_", "scatter_")  # or a root
@@ -45,16 +50,32 @@ _OWN_MODULES = (
 # A call on a GPU: its span, its record, the tensor that it writes, and whether DDP has made it.
 _GpuCall = tuple[Span | None, GpuOperation | None, torch.Tensor, bool]
 _Wait = tuple[Span | None, Operation | None]
+_FutureWait = tuple[Span | None, GpuOperation | None]
 
 
 class CollectiveHooks:
     """Feeds ``recorder`` and ``timer`` until it is closed; create it in the training thread.
 
+    With ``only_transfers``, collectives are timed but not recorded.
+
     Raises AttributeError or RuntimeError if this torch lacks the private interfaces used here.
     """
 
-    def __init__(self, recorder: CollectiveRecorder, timer: StepTimer, costs: CostAccount) -> None:
+    def __init__(
+        self,
+        recorder: CollectiveRecorder,
+        timer: StepTimer,
+        costs: CostAccount,
+        only_transfers: bool = False,
+    ) -> None:
         self._recorder, self._timer, self._costs = recorder, timer, costs
+        self._only_transfers = only_transfers
+        self._wrapper_costs: dict[str, HookCost] = {}
+        self._for_timing = Patches(DIAGNOSIS)
+        self._for_waits = Patches(DIAGNOSIS)
+        self.follows_waits = False  # those two are installed for timed steps and for transfers
+        self._has_transferred = False  # in this step
+        self._marks_backward = False
         self._progress: GpuProgress = timer.progress
         self._thread = get_ident()
         self._closed = False
@@ -70,14 +91,15 @@ class CollectiveHooks:
         with contextlib.ExitStack() as undo:
             self._patches = patches = undo.enter_context(Patches(DIAGNOSIS))
             self._kernel_cost, wait_cost = map(costs.add_hook, dispatch_probes(undo))
-            undo.enter_context(intercepting(self._collective_kernel))
             wait_tensor = torch.ops._c10d_functional.wait_tensor.default._handle.redispatch_boxed
-            kernel = wrapped(
+            self._wait_kernel = wrapped(
                 wait_tensor, self._begin_tensor_wait, self._end_any_wait, wait_cost, self._below
             )
-            library("_c10d_functional", undo).impl("wait_tensor", kernel, KEY, with_keyset=True)
-            self._wrap(dist.Work, "wait", self._begin_work_wait, self._end_any_wait)
-            self._wrap(dist.Work, "get_future", self._begin_future, self._end_future)
+            self._wait_handle: Any = None
+            undo.enter_context(intercepting(self._collective_kernel, collectives=False))
+            undo.callback(self._for_waits.close)
+            undo.callback(self._for_timing.close)
+            self.start_timing()
             for name, around in (
                 ("_start_coalescing", self._start_coalescing),
                 ("_end_coalescing", self._end_coalescing),
@@ -92,9 +114,45 @@ class CollectiveHooks:
         self._closed = True  # a library may have kept a wrapper
         self._undo.close()
 
-    def _wrap(self, owner: type, name: str, begin: Begin, end: End) -> None:
-        cost = self._costs.add_hook()
-        wrap_with(self._patches, owner, name, lambda original: wrapped(original, begin, end, cost))
+    def start_timing(self) -> None:
+        """Between two steps: install the hooks on collectives."""
+        self._for_timing.enter_context(intercepting(self._collective_kernel, transfers=False))
+        functional = library("_c10d_functional", self._for_timing)
+        functional.impl("wait_tensor", self._wait_kernel, KEY, with_keyset=True)
+        self._wait_handle = handle_of("_c10d_functional::wait_tensor")
+        self._follow_waits()
+
+    def stop_timing(self) -> None:
+        """Between two steps: remove the hooks on collectives."""
+        self._for_timing.close()
+        self._times_stream_waits = False
+        if self._progress.stream is not None and not self._marks_backward:
+            self._marks_backward = True
+            autograd: Any = torch.autograd
+            self._wrap(self._patches, autograd, "_engine_run_backward", self._mark, _do_nothing)
+
+    def before_untimed_step(self) -> None:
+        """Remove the hooks on waits, unless the step before has made transfers."""
+        if not self._has_transferred:
+            self._for_waits.close()
+            self.follows_waits = False
+        self._has_transferred = False
+
+    def _follow_waits(self) -> None:
+        if not self.follows_waits:
+            self.follows_waits, patches = True, self._for_waits
+            self._wrap(patches, dist.Work, "wait", self._begin_work_wait, self._end_any_wait)
+            self._wrap(patches, dist.Work, "get_future", self._begin_future, self._end_future)
+
+    def _mark(self, args: tuple[Any, ...]) -> None:
+        """This mark and that at the step's end show which GPU has not reached a collective."""
+        if not self._timer.timed and get_ident() == self._thread:
+            self._progress.mark()
+
+    def _wrap(self, patches: Patches, owner: type, name: str, begin: Begin, end: End) -> None:
+        if (cost := self._wrapper_costs.get(name)) is None:
+            cost = self._wrapper_costs[name] = self._costs.add_hook()
+        wrap_with(patches, owner, name, lambda original: wrapped(original, begin, end, cost))
 
     def _callback(self, action: Begin) -> Callable[..., None]:
         """``action`` as a callback for autograd, guarded and counted like the hooks."""
@@ -111,13 +169,20 @@ class CollectiveHooks:
         unbox_group = dist.ProcessGroup.unbox
         recorder, timer, graph_task = self._recorder, self._timer, self._graph_task
         has_peer, is_all_reduce = operator.name in _WITH_PEER, operator.name == "allreduce_"
+        is_transfer = operator.is_transfer
+        is_recorded = is_transfer or not self._only_transfers
 
         # The step leaves the caches cold, so each call in here costs microseconds.
-        def begin(args: tuple[Any, ...]) -> Operation | _GpuCall | None:
+        def begin(args: tuple[Any, ...]) -> Operation | _GpuCall | bool | None:
             if not (tensors := flat(args[1]) or flat(args[position - 1])):
                 return None
             group, first = unbox_group(args[position]), tensors[0]
             nbytes, peer = 0, args[position + 1] if has_peer else -1
+            if is_transfer and self._in_training_thread():
+                self._has_transferred = True
+                self._follow_waits()
+            if not is_recorded:
+                return self._begin_timing(group, first, is_all_reduce)
             try:
                 for tensor in tensors:
                     nbytes += tensor.nbytes
@@ -136,7 +201,11 @@ class CollectiveHooks:
                 timer.begin_wait()
             return recorded
 
-        def end(call: Operation | _GpuCall, result: Any) -> None:
+        def end(call: Operation | _GpuCall | bool, result: Any) -> None:
+            if isinstance(call, bool):
+                timer.end_wait()
+                self._watch_backward()
+                return
             if isinstance(call, tuple):
                 self._end_on_gpu(call, result)
                 return
@@ -148,6 +217,23 @@ class CollectiveHooks:
                 recorder.submitted(call, work_of(result), self._watch_backward())
 
         return wrapped(below, begin, end, self._kernel_cost, self._below)
+
+    def _begin_timing(
+        self, group: Any, tensor: torch.Tensor, is_all_reduce: bool
+    ) -> _GpuCall | bool | None:
+        """For a collective that is not recorded; True: one on the CPU, for which the step waits."""
+        if tensor.is_cuda and in_cuda_graph():
+            self._progress.has_graphs = True
+            return None
+        if not self._in_training_thread() or tensor.is_meta or group.size() == 1:
+            return None
+        self._recorder.check_backend(group, tensor.device)
+        if not tensor.is_cuda:
+            self._timer.begin_wait()
+            return True
+        self._gpu = tensor.device
+        by_ddp = is_all_reduce and self._graph_task() >= 0 and _called_by_autograd()
+        return self._begin_wait(), None, tensor, by_ddp
 
     def _begin_on_gpu(
         self, group: Any, tensor: torch.Tensor, operation: int, nbytes: int, peer: int, by_ddp: bool
@@ -196,14 +282,14 @@ class CollectiveHooks:
         if self._gpu is None or (mark := self._progress.mark(self._gpu)) is None:
             self._timer.begin_wait()
             return None
-        mark.opaque, span = operations == [], Span(mark)
+        mark.opaque, span = operations == [] and not self._only_transfers, Span(mark)
         for operation in operations or ():
             operation.wait = span
         if mark.stream is self._progress.stream:
             self._timer.begin_wait(mark)
-        elif not self._times_stream_waits:
-            self._times_stream_waits = True
-            self._wrap(Stream, "wait_event", self._begin_stream_wait, self._end_any_wait)
+        elif self._timer.timed and not self._times_stream_waits:
+            self._times_stream_waits, patches = True, self._for_timing
+            self._wrap(patches, Stream, "wait_event", self._begin_stream_wait, self._end_any_wait)
         return span
 
     def _end_wait(self, span: Span | None) -> None:
@@ -228,6 +314,8 @@ class CollectiveHooks:
             self._timer.begin_wait()
             return None, recorded
         operations = self._recorder.operations_of(work)
+        if not operations and not self._timer.timed:
+            return None if recorded is None else (None, recorded)
         return self._begin_wait(self._recorder.take_unwaited(operations.__contains__)), recorded
 
     def _begin_tensor_wait(self, args: tuple[Any, ...]) -> _Wait | None:
@@ -248,19 +336,18 @@ class CollectiveHooks:
         self._timer.begin_wait()
         return None, None
 
-    def _begin_future(self, args: tuple[Any, ...]) -> tuple[Span | None, GpuOperation] | None:
+    def _begin_future(self, args: tuple[Any, ...]) -> _FutureWait | None:
         """With nccl2, asking for the future already makes the current stream wait."""
-        newest = self._newest
-        if newest is None or not self._in_training_thread():
+        if self._gpu is None or not self._in_training_thread():
             return None
-        if newest not in self._recorder.operations_of(args[0]):
-            return None
-        return self._begin_wait(), newest
+        if (newest := self._newest) in self._recorder.operations_of(args[0]):
+            return self._begin_wait(), newest
+        return (self._begin_wait(), None) if self._only_transfers and self._timer.timed else None
 
-    def _end_future(self, wait: tuple[Span | None, GpuOperation], result: Any) -> None:
+    def _end_future(self, wait: _FutureWait, result: Any) -> None:
         span, operation = wait
         self._end_wait(span)
-        if span is not None and operation.call is not None:
+        if span is not None and operation is not None and operation.call is not None:
             operation.call.end = span.end
 
     def _start_coalescing(self, start: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

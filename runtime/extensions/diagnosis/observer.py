@@ -36,7 +36,7 @@ class _DiagnosisObserver(StepObserver):
             self._telemetry.begin_step(self._lifecycle.batch)
 
     def snapshot_wait_began(self) -> None:
-        if self._telemetry is not None:
+        if self._telemetry is not None and self._telemetry.timed:
             self._wait.enter_context(self._telemetry.snapshot_wait())
 
     def snapshot_wait_ended(self) -> None:

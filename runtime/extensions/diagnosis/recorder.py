@@ -28,12 +28,18 @@ from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuOperation, Gpu
 _SEND, _RECV = OPERATIONS.index("send"), OPERATIONS.index("recv")
 _TRANSFERS = _SEND, _RECV
 _UNTRACKED, _PENDING, _AWAITED = map(int, (Status.UNTRACKED, Status.PENDING, Status.AWAITED))
-_THROUGHPUT_NS = 500_000_000  # over less time, buffers would flatter a slow link
+THROUGHPUT_NS = 500_000_000  # over less time, buffers would flatter a slow link
 
 
 def identifier(*parts: object) -> int:
     """A positive 63-bit number that is the same on every rank for the same ``parts``."""
     return xxhash.xxh3_64_intdigest(repr(parts).encode()) >> 1 or 1
+
+
+def stride_of(members: list[int]) -> int:
+    """The distance between these sorted ranks; 0 if they are not evenly spaced."""
+    strides = {later - earlier for earlier, later in pairwise(members)}
+    return strides.pop() if len(strides) == 1 else 0
 
 
 @dataclass(slots=True)
@@ -56,7 +62,7 @@ class _Group:
 
     name: str
     ranks: list[int]
-    backend: str  # its class name
+    backend: str  # its name
     device_type: str
     observable: bool
     receives_any_source: bool = False  # then sends and receives can't be paired by counting
@@ -98,6 +104,11 @@ class CollectiveRecorder:
         self._gpu_streams: list[_Stream] = []
         self._unwaited: list[GpuOperation] = []
         self._by_work: dict[int, list[GpuOperation]] = {}  # by _address_of()
+
+    def check_backend(self, pg: Any, device: torch.device) -> None:
+        """Report the group of a collective that is only timed, if it gives no evidence."""
+        with self._lock:
+            self._group(pg, device)
 
     def enqueue(
         self, pg: Any, device: torch.device, operation: int, nbytes: int, peer: int, tracked: bool
@@ -262,7 +273,7 @@ class CollectiveRecorder:
 
     def _count_bytes(self, stream: _Stream, nbytes: int, now_ns: int) -> None:
         stream.completed_bytes += nbytes
-        if (span_ns := now_ns - stream.since_ns) >= _THROUGHPUT_NS:
+        if (span_ns := now_ns - stream.since_ns) >= THROUGHPUT_NS:
             stream.bytes_per_s = max(stream.bytes_per_s, stream.completed_bytes * 10**9 // span_ns)
             stream.completed_bytes, stream.since_ns = 0, now_ns
             self._tables.set_throughput(stream.row, stream.bytes_per_s)
@@ -294,8 +305,7 @@ class CollectiveRecorder:
         return group.streams[key]
 
     def _add_stream(self, name: int, members: list[int]) -> _Stream | None:
-        strides = {later - earlier for earlier, later in pairwise(members)}
-        stride = strides.pop() if len(strides) == 1 else 0
+        stride = stride_of(members)
         if (row := self._tables.add_group(name, members[0], stride, len(members))) is None:
             return None
         return self._streams.setdefault(name, _Stream(row, time.monotonic_ns()))
@@ -311,7 +321,7 @@ def _address_of(work: Any) -> int:
 
 def _describe(pg: Any, device: torch.device) -> _Group | None:
     try:
-        backend, ranks = type(backend_for(pg, device)).__name__, dist.get_process_group_ranks(pg)
+        backend, ranks = backend_for(pg, device).name(), dist.get_process_group_ranks(pg)
     except (RuntimeError, KeyError, ValueError):  # meta tensors, or a group that torch doesn't know
         return None
     if len(ranks) < 2:

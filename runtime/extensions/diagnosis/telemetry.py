@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -18,11 +19,12 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage
+from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS, missing
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.base.process_group import backends, is_observable
 from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
+from ftrain.runtime.extensions.diagnosis.flight_recorder import readable_backends
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.hooks import CollectiveHooks
 from ftrain.runtime.extensions.diagnosis.recorder import CollectiveRecorder
@@ -31,10 +33,15 @@ from ftrain.runtime.extensions.diagnosis.replicas import (
     role_of,
     start_replica_digest,
 )
-from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
+from ftrain.runtime.extensions.diagnosis.sampling import StepSampler
+from ftrain.runtime.extensions.diagnosis.stall_evidence import StallEvidence
+from ftrain.runtime.extensions.diagnosis.step_timer import LOOP_PHASES, StepTimer
 from ftrain.runtime.step.budget.hook_cost import CostAccount
 from ftrain.snapshot.protocol.schedule import crossed
 
+_STEPS_AFTER_GPU_HANG = 1000  # are all timed, so that a GPU that sticks again is named
+_OVERHEAD_MARGIN = 2  # a timed step also waits for the other ranks' hooks
+_TIMING_ORDERS = int(Word.TIMING_ORDERS)
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
 _SEQUENCES = list, tuple
 _CONTAINERS = dict, *_SEQUENCES, Mapping  # the abstract class last: its check is slow
@@ -46,7 +53,11 @@ _WITHOUT_EVIDENCE = (
 
 
 class RankTelemetry:
-    """Records collectives, step times and digests in ``page``."""
+    """Records collectives, step times and digests in ``page``.
+
+    If torch's flight recorder can explain a hang, only some steps are timed and no collective is
+    recorded.  Otherwise all are.
+    """
 
     def __init__(
         self,
@@ -66,6 +77,7 @@ class RankTelemetry:
         self._repairs = config.numerics.enabled and not config.fleet.coordinator
         self._checkpoint_every = config.checkpoint.durable_every_steps
         self._comparisons = 0
+        self._without_digest = range(0)  # the next boundaries, at which none can be due
         self._collectives, self._updates = -1, 0  # at the newest boundary
         self._update_steps = 0  # since the newest boundary that could have a digest
         self._uncompared: int | None = None  # the boundary that the rank is at, if it has no digest
@@ -79,12 +91,23 @@ class RankTelemetry:
         self._batch_size = 0
         self._digests: deque[tuple[StartedDigest, int, int]] = deque()  # with those two counts
         self._costs = CostAccount()
+        gpu = training_gpu()
+        # After a recovery in place, the recorder's groups are not those of the script.
+        always = config.detection.record_collectives == "always" or config.recovery.in_place
+        readable = () if always else readable_backends(gpu)
         try:
-            self._hooks = CollectiveHooks(self._recorder, self._timer, self._costs)
+            self._hooks = CollectiveHooks(self._recorder, self._timer, self._costs, bool(readable))
         except (AttributeError, RuntimeError):
             self._timer.close()
             raise
-        device = training_gpu() or torch.device("cpu")
+        self._evidence: StallEvidence | None = None
+        self._words, self._orders = page.words, page[Word.TIMING_ORDERS]
+        until_step = _timed_until(environment, gpu) if readable else math.inf
+        self._sampler = StepSampler(config.detection.slow_ratio, until_step)
+        if readable:
+            self._evidence = StallEvidence(page, config.detection, readable, self._progress)
+            self._timer.on_duration = self._sampler.slowdown.add
+        device = gpu or torch.device("cpu")
         world = dist.group.WORLD
         if world is not None and device.type in backends() and not is_observable(world, device):
             self._warn_of_backend(world, device)
@@ -110,6 +133,11 @@ class RankTelemetry:
             f"{_WITHOUT_EVIDENCE}"
         )
 
+    @property
+    def timed(self) -> bool:
+        """Whether the current step is timed."""
+        return self._timer.timed
+
     def watch_copies(self, progress: Callable[[], int]) -> None:
         """A GPU is not stalled while ``progress()``, of a snapshot's copy, keeps changing."""
         self._progress.copy_progress = progress
@@ -117,6 +145,8 @@ class RankTelemetry:
     def set_phase(self, phase: Phase) -> None:
         """The lifecycle has entered ``phase``."""
         self._timer.set_phase(phase)
+        if phase in LOOP_PHASES:
+            return
         if phase is Phase.STOPPED:
             self.compare_last_step()
         if phase is Phase.FINISHED:
@@ -133,8 +163,14 @@ class RankTelemetry:
 
     def _is_due(self, step: int) -> bool:
         steps, self._update_steps = self._update_steps, 0
+        if step in self._without_digest:
+            return False
         checkpointed = crossed(self._checkpoint_every, step - steps, step)
         wanted = checkpointed or self._comparisons < FIRST_COMPARISONS
+        if self._comparisons >= FIRST_COMPARISONS or not self._repairs:
+            intervals = self._schedule.every_steps, self._checkpoint_every
+            due = min((step // every + 1) * every for every in intervals if every)
+            self._without_digest = range(step + 1, due)
         return self._schedule.is_due(step, time.monotonic(), steps) or (self._repairs and wanted)
 
     def _start_digest(self, step: int) -> None:
@@ -156,12 +192,15 @@ class RankTelemetry:
 
     def begin_step(self, batch: Any) -> None:
         """The step has its batch."""
-        self._batch_size = _elements(batch, depth=3)
+        if self._timer.timed:
+            self._batch_size = _elements(batch, depth=3)
         self._uncompared = None
 
     def end_step(self, completed: int, replicas_equal: bool, collectives: int = -1) -> None:
         """Record the step that made ``completed`` steps, once its snapshot has begun."""
-        self._recorder.end_step()
+        timer, hooks = self._timer, self._hooks
+        if hooks.follows_waits:
+            self._recorder.end_step()
         self._update_steps += 1
         self._collectives, self._updates = collectives, self._updates + replicas_equal
         self._uncompared = completed if replicas_equal and self._schedule.enabled else None
@@ -169,24 +208,59 @@ class RankTelemetry:
             self._start_digest(completed)
         if self._digests:
             self._add_digests()
-        self._timer.end_step(completed - 1, self._batch_size)
-        self._costs.end_step(self._progress.caught_up)
+        hooks_ns = self._costs.end_step(self._progress.caught_up, hooks.follows_waits)
+        if timer.timed:
+            routine = self._evidence is not None and self._sampler.is_routine(completed - 1)
+            overhead_s = _OVERHEAD_MARGIN * hooks_ns / 1e9
+            timer.end_step(completed - 1, self._batch_size, routine, overhead_s)
+        else:
+            timer.end_untimed_step()
+        self._choose_timing(completed)
         if self._progress.has_graphs:
             self._warn(f"diagnosis can't follow collectives in CUDA graphs: {_WITHOUT_EVIDENCE}")
+
+    def _choose_timing(self, step: int) -> None:
+        """Install or remove the hooks for the step that follows."""
+        timer, hooks, now_s = self._timer, self._hooks, time.monotonic()
+        if self._words[_TIMING_ORDERS] != self._orders:
+            self._orders = self._words[_TIMING_ORDERS]
+            self._sampler.order(step, now_s)
+        if self._sampler.begin(step, now_s):
+            if not timer.timed:
+                hooks.start_timing()
+                timer.resume()
+            return
+        if timer.timed:
+            timer.timed = False
+            hooks.stop_timing()
+        if hooks.follows_waits:
+            hooks.before_untimed_step()
 
     @guarded(DIAGNOSIS)
     def poll(self) -> None:
         """Called by the heartbeat thread: note what the backends have completed."""
         self._recorder.poll()
         self._progress.publish()
+        if self._evidence is not None:
+            self._evidence.poll()
 
     def close(self) -> None:
         """Stop recording.  torch keeps a removed kernel, which must not keep the models."""
         self._models, self._warn, self.optimizer_state = {}, lambda text: None, lambda ranks: ()
+        if self._evidence is not None:
+            self._evidence.close()
         self._hooks.close()
         self._recorder.close()
         self._progress.close()
         self._timer.close()
+
+
+def _timed_until(environment: RankEnvironment, gpu: torch.device | None) -> int:
+    """The step before which all steps are timed, because of an earlier generation's hang."""
+    if gpu is None or environment.context is None:
+        return 0
+    hangs = environment.context.formation.hangs
+    return hangs.step + _STEPS_AFTER_GPU_HANG if hangs.count else 0
 
 
 def _elements(batch: Any, depth: int) -> int:

@@ -83,16 +83,18 @@ class CostAccount:
         self._uncharged_ns += spent_ns
         self._per_step_ns, self._steps = -(-self._uncharged_ns // max(1, self._steps)), 0
 
-    def end_step(self, exposed: float) -> None:
-        """Charge a step's costs; ``exposed`` is the share of host time that holds up training."""
+    def end_step(self, exposed: float, hooked: bool = True) -> int:
+        """Charge a step's costs; ``exposed`` is the share of host time that holds up training.
+
+        Returns the hooks' part.  Without ``hooked``, their few calls are charged to a later step.
+        """
         global _recording_ns
-        hooks_ns = 0
-        for hook in self._hooks:
-            hooks_ns += hook.take_ns()
+        hooks_ns = int(exposed * sum(hook.take_ns() for hook in self._hooks)) if hooked else 0
         share_ns = min(self._uncharged_ns, self._per_step_ns)
         self._uncharged_ns -= share_ns
         self._steps += 1
-        _recording_ns += int(hooks_ns * exposed) + share_ns
+        _recording_ns += hooks_ns + share_ns
+        return hooks_ns
 
 
 def dispatch_probes(undo: ExitStack) -> tuple[Callable[[], object], Callable[[], object]]:

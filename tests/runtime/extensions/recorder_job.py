@@ -39,7 +39,13 @@ store = dist.FileStore(path, 2)
 dist.init_process_group(backend, store=store, rank=rank, world_size=2)
 page, unhooked_wait = TelemetryPage(-1), dist.Work.wait
 tables = RankTables(page)
-telemetry = RankTelemetry(page, replace(rank_environment(), rank=rank, world_size=2), {})
+environment = replace(rank_environment(), rank=rank, world_size=2)
+if os.environ.get("TORCH_FR_BUFFER_SIZE") != "0":  # which has the same effect
+    detection = replace(environment.config.detection, record_collectives="always")
+    environment = replace(
+        environment, session_config=replace(environment.config, detection=detection)
+    )
+telemetry = RankTelemetry(page, environment, {})
 
 
 def values(count=4):

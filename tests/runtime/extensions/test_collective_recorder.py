@@ -10,12 +10,12 @@ from ftrain.comms.telemetry import PAGE_BYTES, TelemetryPage
 from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuQueue, Span
 from ftrain.runtime.extensions.diagnosis.gpu_progress import Mark
 
-JOB = str(Path(__file__).with_name("recorder_job.py"))
-
 
 @pytest.mark.slow
-def test_gloo(tmp_path):
-    ranks = [Forked(JOB, "gloo", str(tmp_path / "store"), str(rank)) for rank in range(2)]
+@pytest.mark.parametrize("name", ["recorder_job.py", "sampled_job.py"])
+def test_gloo(tmp_path, name):
+    job = str(Path(__file__).with_name(name))
+    ranks = [Forked(job, "gloo", str(tmp_path / "store"), str(rank)) for rank in range(2)]
     try:
         assert [rank.wait(120) for rank in ranks] == [0, 0]
         assert [rank.stdout.read() for rank in ranks] == ["checked\n"] * 2
