@@ -502,6 +502,8 @@ class StepLifecycle:
                 callback()
         if self._measured("step_boundary", self._at_boundary, now):
             self._clock.charge(now)
+        if self.may_end_late is _unknown_loop:
+            self._boundaries.script_ran()
 
     def _measured(self, label: str, work: Callable[[int], _Result], now_ns: int) -> _Result:
         """Do a part of the bookkeeping.  The budget and a profiler look at few steps only."""
@@ -720,8 +722,6 @@ class StepLifecycle:
             self._try_describing(collectives)  # which reports it
             return
         self._boundaries.describe_quickly(boundary.step, collectives, boundary)
-        if self.may_end_late is _unknown_loop:
-            self._boundaries.script_ran()
 
     def _can_describe_quickly(self) -> bool:
         """A rank may have to refuse such a description later, which it can't do alone in a
