@@ -151,7 +151,7 @@ def thread_initializer(gpus: Iterable[torch.device]) -> Callable[[], None]:
 
 def in_cuda_graph() -> bool:
     """Whether the current stream's work is being captured into a CUDA graph instead of run."""
-    return cuda_in_use() and bool(_cuda.is_current_stream_capturing())
+    return bool(_cuda.is_initialized() and _cuda.is_current_stream_capturing())
 
 
 # ---- streams and events

@@ -11,6 +11,8 @@ from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.state.modules import buffers_of
 
+_SEARCH_EVERY = 16  # checks; in a large model, finding the buffers takes longer than a check
+
 
 class BufferWatch:
     """Warns of NaN that is new since the first :meth:`start`.  Inf is normal (min/max buffers)."""
@@ -20,14 +22,26 @@ class BufferWatch:
         self._known: set[str] | None = None
         self._pending: list[tuple[list[str], torch.Tensor]] = []
         self._arrived, self._step = StreamEvents(()), 0
+        self._holders: dict[str, list[tuple[str, torch.nn.Module]]] = {}  # of buffers, by model
+        self._checks = 0
         self.is_pending = False  # poll() may have something to report
 
     @guarded(NAN_ORIGIN)
-    def start(self, step: int) -> None:
-        """Begin a check of the buffers at boundary ``step``, without waiting for a GPU."""
+    def start(self, step: int, *, search: bool = False) -> None:
+        """Begin a check of the buffers at boundary ``step``, without waiting for a GPU.
+
+        ``search``: look for modules with new buffers now.
+        """
         by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
-        for model_name, model in self._models.items():
-            for name, buffer in buffers_of(model.named_modules()):
+        # The first check comes before any forward pass, which may register buffers.
+        if search or self._checks % _SEARCH_EVERY == 1 or not self._checks:
+            self._holders = {
+                name: [pair for pair in model.named_modules() if pair[1]._buffers]
+                for name, model in self._models.items()
+            }
+        self._checks += 1
+        for model_name, holders in self._holders.items():
+            for name, buffer in buffers_of(holders):
                 dense = buffer.layout is torch.strided and not buffer.is_meta and buffer.numel()
                 if dense and buffer.is_floating_point() and buffer.element_size() > 1:
                     flags = by_device.setdefault(buffer.device, {})

@@ -130,7 +130,7 @@ class NonFiniteObserver(StepObserver):
         if self._check is None:
             return None
         if last:
-            self._buffers.start(self._run.step)
+            self._buffers.start(self._run.step, search=True)
             self._buffers.poll(wait=True)
         if last or self._run.step <= self._replay_until + 1:
             together = self._lifecycle.in_lockstep and not stopping and self._is_sharded()

@@ -30,6 +30,7 @@ class _ProgressObserver(StepObserver):
     def loop_started(self) -> None:
         stop_counting()  # its global hooks would prevent the trial step that sizes optimizer state
         STOPS.loop_started(self._page)
+        self._grace_s = self._generation.environment.config.launch.stop_grace_s
 
     def before_batch(self) -> None:
         self._page[Word.LOADING_SINCE_NS] = time.monotonic_ns()
@@ -39,7 +40,7 @@ class _ProgressObserver(StepObserver):
 
     def step_began(self, now_ns: int) -> None:
         self._page[Word.STEP_BEGAN_NS] = now_ns
-        STOPS.step_began(self._generation.environment.config.launch.stop_grace_s)
+        STOPS.step_began(self._grace_s)
         self._lifecycle.set_phase(Phase.STEP)
 
     def before_optimizer(self) -> None:

@@ -156,11 +156,13 @@ class RestartCheckObserver(ResumeObserver):
 
     def _start_recording(self) -> None:
         self._recording = True
+        self._unmute("step_ended")
         self._updates_left = _RECORDED_UPDATES
         self._generation.records.on_step_loss = self._loss_read
 
     def _stop_recording(self) -> None:
         self._recording = False
+        self._mute("step_ended")
         self._unrecorded_from = self._run.step
         self._generation.records.on_step_loss = self._ignore_loss
         with self._lock:

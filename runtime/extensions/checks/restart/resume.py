@@ -90,6 +90,7 @@ class ResumeObserver(StepObserver):
 
     def before_batch(self) -> None:
         """Compare the values once, now that the script is where it was at the snapshot."""
+        self._mute("before_batch")
         if self._suspects is None:
             self._suspects = []
             self._look_first()

@@ -69,6 +69,7 @@ class UnsavedObserver(StepObserver):
     def step_began(self, now_ns: int) -> None:
         """Look once before each of the first updates, and once after the last of them."""
         if self._samples is None:
+            self._mute("step_began")
             return
         lifecycle = self._lifecycle
         if self._updates == lifecycle.optimizer_steps and not lifecycle.graphed:
