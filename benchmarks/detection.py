@@ -178,7 +178,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", type=int, default=210, help="in all, over three workloads")
     parser.add_argument("--clean-minutes", type=float, default=30, help="in all, likewise")
-    parser.add_argument("--overhead-pairs", type=int, default=20, help="of blocks of steps")
+    parser.add_argument("--overhead-pairs", type=int, default=10, help="of blocks of steps")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
     parser.add_argument("--keep", type=Path, help="keep the run directories here")
     parser.add_argument("--no-store", action="store_true", help="only print the results")

@@ -42,12 +42,12 @@ def block(
     for step in range(WARM_UP_STEPS + BLOCK_STEPS):
         before_ns, began_s = recording_ns(), time.thread_time()
         if telemetry is not None:
-            telemetry.set_phase(Phase.BOUNDARY)
             telemetry.begin_step(batch)
-            telemetry.set_phase(Phase.STEP)
+            if telemetry.timed:  # otherwise the observer passes on no phase of the loop
+                telemetry.set_phase(Phase.STEP)
         body()
         if telemetry is not None:
-            for phase in (Phase.OPTIMIZER, Phase.STEP, Phase.BOUNDARY):
+            for phase in (Phase.OPTIMIZER, Phase.STEP, Phase.BOUNDARY) * telemetry.timed:
                 telemetry.set_phase(phase)
             telemetry.end_step(step + 1, replicas_equal=False)
         times.append(time.thread_time() - began_s)
@@ -128,7 +128,7 @@ def measure_overhead(pairs: int) -> list[Record]:
 def main() -> None:
     """Measure and print.  detection.py stores the figures."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--pairs", type=int, default=20, help=f"of blocks of {BLOCK_STEPS} steps")
+    parser.add_argument("--pairs", type=int, default=10, help=f"of blocks of {BLOCK_STEPS} steps")
     cost = measure_overhead(parser.parse_args().pairs)
     print_table("Cost of recording", list(cost[0]), [list(line.values()) for line in cost])
 

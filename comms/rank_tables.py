@@ -102,7 +102,7 @@ class RankTables:
         self._collectives = _Table(
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
         )
-        self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2q")
+        self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2q?7x")
         self._read = _Table(page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, "15q")
         self._digests = _Table(page, Word.DIGESTS_RECORDED, self._read.end, 64, "6q")
         self._steps_read = self._digests_read = 0

@@ -25,6 +25,7 @@ class StepTimes:
     cpu_wait_s: float = 0.0  # runnable, but without a core; a part of the times above
     batch_size: int = 0  # elements of the batch's tensors; 0: unknown
     stands_for: int = 0  # steps, this one included; 0: all since the previous record
+    in_slowdown: bool = False  # the rank has found its steps longer than they used to be
 
     @property
     def busy_s(self) -> float:

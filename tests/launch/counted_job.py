@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 
 import ftrain
 
-STEPS = 70
+STEPS = 130
 rank, on_gpu = int(os.environ["RANK"]), torch.cuda.is_available()
 device = torch.device("cuda", rank) if on_gpu else torch.device("cpu")
 if on_gpu:

@@ -82,9 +82,9 @@ class Job:
                 self.report(row.rank, steps=(replace(row, waiting_s=total_s - row.busy_s),))
 
     def sample(self, samples, **times):
-        """Steps of which only every 61st is timed."""
+        """Steps of which only every 127th is timed."""
         for _ in range(samples):
-            self.now_s, self.step = self.now_s + 6, self.step + 60
+            self.now_s, self.step = self.now_s + 13, self.step + 126
             self.train(1, stands_for=lambda row: 1, **times)
 
     def stall(self, seconds, *states):
@@ -661,7 +661,7 @@ def test_the_orders_end_although_a_rank_stays_slow_and_the_sample_then_gives_its
     job.sample(20, compute={2: 0.2}, jitter=0)
     assert len(job.orders) == orders
     added_s = sum(one.lost_s for one in job.losses) - lost_s
-    assert added_s == pytest.approx(20 * 61 * 0.1, abs=5)
+    assert added_s == pytest.approx(20 * 127 * 0.1, abs=5)
 
 
 def presumed(state):
@@ -686,3 +686,13 @@ def test_counts_from_torch_are_not_compared_with_recorded_ones():
     from_torch = presumed(stalled(0, 7, waits="broadcast", world=3))
     job.stall(8, from_torch, stalled(1, 7, waits="all_reduce", world=3))
     assert job.verdicts == []
+
+
+@pytest.mark.parametrize("in_slowdown", [False, True])
+def test_a_rank_that_notices_a_slowdown_alone_has_the_others_time_their_steps(in_slowdown):
+    job = Job()
+    job.train(10)
+    for step in range(20, 24):
+        assert job.orders == []
+        job.report(1, steps=(StepTimes(1, step, 1, 0, 0.1, 0.1, in_slowdown=in_slowdown),))
+    assert len(job.orders) == in_slowdown

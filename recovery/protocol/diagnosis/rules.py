@@ -38,11 +38,13 @@ from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
 _STALE_POLLS = 6  # a node that has been silent for longer has no telemetry
 _OPEN_STEPS_MAX = 1024
 _WEIGHT_MAX = 64
+_SPAN_MAX = 128  # steps from one sampled step to the next
 _PROBE_S_MAX = 3.0  # for all agents to answer
 _PROBE_AT_SHARE = 0.3  # of the hang timeout, so that the result is there in time
 _QUICK_PROBES = 4  # in a row that find nothing; the pause then doubles
 _PROBE_PAUSE_S = (2.0, 300.0)
 _ORDER_EVERY_S = 1.0
+_UNMATCHED_STEPS = 3  # in a rank's earlier reports; fewer may be on their way from the others
 _ORDERS_LAST_STEPS, _ORDERS_LAST_S = 128, 60.0  # after both, the sample has to do
 _SET_UP_PROBE_S = 10.0  # between probes, while ranks wait to connect after a communication hang
 
@@ -216,16 +218,25 @@ class _Generation:
                     yield from self._hang(found)
                     return
                 yield found
+        if self._times_alone(report) and self._orders.is_due(now_s, self._last_step, True):
+            yield TimeSteps(tuple(self._reports))
         for row in sorted(report.steps, key=lambda row: row.step):
             if row.step > self._last_step:
                 yield from self._add_step(now_s, row)
+
+    def _times_alone(self, report: TelemetryReport) -> bool:
+        """Whether a rank has noticed a slowdown, and has been timing steps that others have not."""
+        rank = next((row.rank for row in report.steps if row.in_slowdown), None)
+        if rank is None:
+            return False
+        return sum(rank in rows for rows in self._open_steps.values()) >= _UNMATCHED_STEPS
 
     def _add_step(self, now_s: float, row: StepTimes) -> Iterator[Output]:
         rows = self._open_steps.setdefault(row.step, {})
         rows[row.rank] = row
         if len(rows) == self._world_size:
-            span = min(row.step - self._last_step, _WEIGHT_MAX) if self._last_step >= 0 else 1
-            weight = min(span, max(one.stands_for or span for one in rows.values()))
+            span = min(row.step - self._last_step, _SPAN_MAX) if self._last_step >= 0 else 1
+            weight = min(span, _WEIGHT_MAX, max(one.stands_for or span for one in rows.values()))
             self._last_step, self._suspects_link = row.step, False
             self._open_steps = {s: rest for s, rest in self._open_steps.items() if s > row.step}
             complete = [rows[rank] for rank in sorted(rows)]

@@ -9,10 +9,13 @@ from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import failed
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.extensions.diagnosis.step_timer import LOOP_PHASES
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
+
+_TIMING_EVENTS = "snapshot_wait_began", "snapshot_wait_ended"
 
 
 @observer(Order.DIAGNOSIS, DIAGNOSIS)
@@ -20,6 +23,8 @@ class _DiagnosisObserver(StepObserver):
     """Records collectives, step times and digests, where there are ranks to compare."""
 
     _telemetry: RankTelemetry | None = None
+    _timed = True
+    _in_loop = False
 
     def ready(self) -> None:
         self._wait = ExitStack()
@@ -36,7 +41,7 @@ class _DiagnosisObserver(StepObserver):
             self._telemetry.begin_step(self._lifecycle.batch)
 
     def snapshot_wait_began(self) -> None:
-        if self._telemetry is not None and self._telemetry.timed:
+        if self._telemetry is not None:
             self._wait.enter_context(self._telemetry.snapshot_wait())
 
     def snapshot_wait_ended(self) -> None:
@@ -47,13 +52,18 @@ class _DiagnosisObserver(StepObserver):
         if self._telemetry is not None:
             equal = self._lifecycle.stepped and self._lifecycle.in_lockstep
             self._telemetry.end_step(self._run.step, replicas_equal=equal, collectives=collectives)
+            if self._telemetry.timed != self._timed:
+                self._timed = not self._timed
+                (self._unmute if self._timed else self._mute)(*_TIMING_EVENTS)
 
     def before_finish(self) -> None:
         if self._telemetry is not None:
             self._telemetry.compare_last_step()
 
     def phase_changed(self, phase: Phase) -> None:
-        if self._telemetry is not None:
+        # In an untimed step, it only matters whether the rank is in its loop.
+        was_in_loop, self._in_loop = self._in_loop, phase in LOOP_PHASES
+        if self._telemetry is not None and (self._timed or not (was_in_loop and self._in_loop)):
             self._telemetry.set_phase(phase)
 
     def close(self) -> None:

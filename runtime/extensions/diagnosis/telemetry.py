@@ -40,7 +40,6 @@ from ftrain.runtime.step.budget.hook_cost import CostAccount
 from ftrain.snapshot.protocol.schedule import crossed
 
 _STEPS_AFTER_GPU_HANG = 1000  # are all timed, so that a GPU that sticks again is named
-_OVERHEAD_MARGIN = 2  # a timed step also waits for the other ranks' hooks
 _TIMING_ORDERS = int(Word.TIMING_ORDERS)
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
 _SEQUENCES = list, tuple
@@ -84,9 +83,7 @@ class RankTelemetry:
         self._tables = RankTables(page)
         self._recorder = CollectiveRecorder(self._tables, self._rank, self._warn_of_backend)
         self._progress = GpuProgress(page)
-        self._timer = StepTimer(
-            role_of(models), self._tables.add_step, self._world_size, self._progress
-        )
+        self._timer = StepTimer(role_of(models), self._add_step, self._world_size, self._progress)
         self.snapshot_wait = self._timer.snapshot_wait
         self._batch_size = 0
         self._digests: deque[tuple[StartedDigest, int, int]] = deque()  # with those two counts
@@ -104,9 +101,11 @@ class RankTelemetry:
         self._words, self._orders = page.words, page[Word.TIMING_ORDERS]
         until_step = _timed_until(environment, gpu) if readable else math.inf
         self._sampler = StepSampler(config.detection.slow_ratio, until_step)
+        self._slowdown = self._sampler.slowdown
+        self._untimed = range(0)  # the next steps, unless there is a reason to time them
         if readable:
             self._evidence = StallEvidence(page, config.detection, readable, self._progress)
-            self._timer.on_duration = self._sampler.slowdown.add
+            self._timer.on_duration = self._slowdown.add
         device = gpu or torch.device("cpu")
         world = dist.group.WORLD
         if world is not None and device.type in backends() and not is_observable(world, device):
@@ -125,6 +124,9 @@ class RankTelemetry:
         if not wanted or environment.context is None or missing(DIAGNOSIS):
             return None
         return RankTelemetry(page, environment, models, warn)
+
+    def _add_step(self, fields: list[float]) -> None:
+        self._tables.add_step([*fields, self._slowdown.suspected])
 
     def _warn_of_backend(self, group: Any, device: torch.device) -> None:
         name = backends(group).get(device.type, "unknown")
@@ -162,9 +164,7 @@ class RankTelemetry:
             self._add_digests()
 
     def _is_due(self, step: int) -> bool:
-        steps, self._update_steps = self._update_steps, 0
-        if step in self._without_digest:
-            return False
+        steps = self._update_steps
         checkpointed = crossed(self._checkpoint_every, step - steps, step)
         wanted = checkpointed or self._comparisons < FIRST_COMPARISONS
         if self._comparisons >= FIRST_COMPARISONS or not self._repairs:
@@ -204,18 +204,22 @@ class RankTelemetry:
         self._update_steps += 1
         self._collectives, self._updates = collectives, self._updates + replicas_equal
         self._uncompared = completed if replicas_equal and self._schedule.enabled else None
-        if self._uncompared is not None and self._is_due(completed):
-            self._start_digest(completed)
+        if self._uncompared is not None:
+            if completed not in self._without_digest and self._is_due(completed):
+                self._start_digest(completed)
+            self._update_steps = 0
         if self._digests:
             self._add_digests()
         hooks_ns = self._costs.end_step(self._progress.caught_up, hooks.follows_waits)
         if timer.timed:
             routine = self._evidence is not None and self._sampler.is_routine(completed - 1)
-            overhead_s = _OVERHEAD_MARGIN * hooks_ns / 1e9
-            timer.end_step(completed - 1, self._batch_size, routine, overhead_s)
+            timer.end_step(completed - 1, self._batch_size, routine, hooks_ns / 1e9)
         else:
             timer.end_untimed_step()
-        self._choose_timing(completed)
+        long_steps = self._slowdown.possible or self._slowdown.suspected
+        ordered = self._words[_TIMING_ORDERS] != self._orders
+        if completed not in self._untimed or long_steps or ordered or hooks.follows_waits:
+            self._choose_timing(completed)
         if self._progress.has_graphs:
             self._warn(f"diagnosis can't follow collectives in CUDA graphs: {_WITHOUT_EVIDENCE}")
 
@@ -226,10 +230,12 @@ class RankTelemetry:
             self._orders = self._words[_TIMING_ORDERS]
             self._sampler.order(step, now_s)
         if self._sampler.begin(step, now_s):
+            self._untimed = range(0)
             if not timer.timed:
                 hooks.start_timing()
                 timer.resume()
             return
+        self._untimed = range(step, self._sampler.next_sample(step))
         if timer.timed:
             timer.timed = False
             hooks.stop_timing()

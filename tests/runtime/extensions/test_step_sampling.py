@@ -25,15 +25,15 @@ class Rank:
             overhead_s = self.overhead_s * self.timed
             step_s = length(self.step) * self.chance.lognormvariate(0, self.jitter) + overhead_s
             if self.step >= 2:
-                self.sampler.slowdown.add(step_s, 2 * overhead_s)
+                self.sampler.slowdown.add(step_s, overhead_s)
             self.step, self.now_s = self.step + 1, self.now_s + step_s
             self.timed = self.sampler.begin(self.step, self.now_s)
         return timed
 
 
 def test_a_steady_job_times_its_first_steps_and_the_sample():
-    timed = [step for step, is_timed in enumerate(Rank().train(200)) if is_timed]
-    assert timed == [*range(FIRST_STEPS), *range(SAMPLE_EVERY, 200, SAMPLE_EVERY)]
+    timed = [step for step, is_timed in enumerate(Rank().train(400)) if is_timed]
+    assert timed == [*range(FIRST_STEPS), *range(SAMPLE_EVERY, 400, SAMPLE_EVERY)]
 
 
 HEALTHY = {
@@ -56,11 +56,11 @@ def test_a_healthy_job_times_under_a_twentieth_of_its_steps(name, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_each_slowdown_is_timed_from_its_fourth_step_until_soon_after_its_end(seed):
+def test_each_slowdown_is_timed_from_its_third_step_until_soon_after_its_end(seed):
     rank = Rank(seed)
     rank.train(25)
     for factor in (4, 1.5, 2, 1.5, 4, 1.4):
-        assert all(rank.train(30, lambda step, factor=factor: 0.1 * factor)[3:])
+        assert all(rank.train(30, lambda step, factor=factor: 0.1 * factor)[2:])
         after = rank.train(60)
         assert all(after[:10])
         assert sum(after[40:]) <= 1
@@ -83,6 +83,18 @@ def test_a_job_that_stays_slower_goes_back_to_the_sample_and_notices_the_next_sl
     rank.train(400, lambda step: 2 * step_s)
     assert sum(rank.train(10 * SAMPLE_EVERY, lambda step: 2 * step_s)) == 10
     assert all(rank.train(20, lambda step: 3 * step_s)[3:])
+
+
+def test_one_long_step_has_only_the_next_one_timed():
+    rank = Rank()
+    rank.train(20)
+    assert rank.train(1, lambda step: 0.4) + rank.train(5) == [False, True, *[False] * 4]
+
+
+def test_a_long_step_among_the_first_hides_no_slowdown():
+    rank = Rank()
+    rank.train(20, lambda step: 3.0 if step == 3 else 0.1)
+    assert all(rank.train(20, lambda step: 0.15)[2:])
 
 
 def test_the_cost_of_timing_is_no_reason_to_go_on_timing():
