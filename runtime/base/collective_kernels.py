@@ -7,6 +7,8 @@ allows one such kernel per operator, so its users are layers that call each othe
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -67,6 +69,9 @@ OPERATORS = (
 )
 _NEWER_OPERATORS = (Operator("gather_into_tensor_", "gather", 2),)  # since torch 2.14
 
+_KEPT_S = 10.0
+_removed: deque[tuple[float, object]] = deque()  # kernels, with the time of their removal
+
 
 class _Kernels:
     """The layers on the operators for transfers, or on those for collectives."""
@@ -75,8 +80,6 @@ class _Kernels:
         self._transfers = transfers
         self._layers: list[Layer] = []
         self._registered = ExitStack()
-        self._handles: list[Any] = []  # of the registered kernels
-        self._removed: list[Any] = []  # of those removed last
 
     @contextmanager
     def with_layer(self, layer: Layer) -> Iterator[None]:
@@ -89,8 +92,6 @@ class _Kernels:
             self._register()
 
     def _register(self) -> None:
-        if self._handles:
-            self._removed, self._handles = self._handles, []
         self._registered.close()
         if not self._layers:
             return
@@ -103,8 +104,7 @@ class _Kernels:
             for layer in reversed(self._layers):
                 kernel = layer(operator, kernel)
             if kernel is not lowest:
-                c10d.impl(operator.name, never_compiled(kernel), KEY, with_keyset=True)
-                self._handles.append(handle_of(f"c10d::{operator.name}"))
+                add_kernel(c10d, operator.name, never_compiled(kernel), self._registered)
 
 
 _collectives, _transfers = _Kernels(transfers=False), _Kernels(transfers=True)
@@ -123,15 +123,23 @@ def intercepting(
         yield
 
 
-def handle_of(operator: str) -> Any:
-    """A reference to the operator's kernel, to be kept for a while after the kernel's removal.
+def add_kernel(to: Any, name: str, kernel: Kernel, undo: ExitStack) -> None:
+    """Register a kernel in a :func:`library` that ``undo`` removes.
 
     Another thread may have looked the kernel up, and wait for the GIL to run it.  torch would free
-    it under that thread.
+    it under that thread, so a reference to it outlasts its removal.
     """
+    to.impl(name, kernel, KEY, with_keyset=True)
     core: Any = torch._C
-    find = getattr(core, "_dispatch_get_computed_kernel_for_dispatch_key", None)
-    return find and find(operator, getattr(core.DispatchKey, KEY))
+    if find := getattr(core, "_dispatch_get_computed_kernel_for_dispatch_key", None):
+        undo.callback(_keep, find(f"{to.ns}::{name}", getattr(core.DispatchKey, KEY)))
+
+
+def _keep(reference: object) -> None:
+    now_s = time.monotonic()
+    while _removed and _removed[0][0] < now_s - _KEPT_S:
+        _removed.popleft()
+    _removed.append((now_s, reference))
 
 
 def keys_below() -> Any:

@@ -83,7 +83,10 @@ for step in steps:
     if gpu_controls.EMULATED and "uneven" in options:  # elsewhere the host is to run far ahead
         synchronizations.append(gpu_controls.synchronizations_in_step())
     loss = model(torch.randn(4, 8, device=device) + rank).square().mean()
-    gpu_controls.busy(kernel_s(step))
+    if options.get("in_backward"):
+        loss.register_hook(lambda _, step=step: gpu_controls.busy(kernel_s(step)))
+    else:
+        gpu_controls.busy(kernel_s(step))
     if options.get("item"):
         loss.item()
     loss.backward()

@@ -125,6 +125,19 @@ def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, 
 
 
 @pytest.mark.end_to_end
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
+def test_a_gpu_that_sticks_inside_backward_is_named_when_it_does_so_again(tmp_path):
+    """Without a later snapshot, it sticks again long after the generation's first steps."""
+    options = {"steps": 18, "fault_at": 14, "faulty_s": 3600, "log_from": 0, "in_backward": True}
+    tokens = "detection.node_failures_max=1", "detection.slow_ratio=1000", "snapshot.every_steps=50"
+    launch = run(tmp_path, *WITH_A_SPARE, *IMPATIENT, *tokens, **options)
+    first, second = [one for one in launch.events("verdict") if one["action"] == "restart"]
+    assert (first["syndrome"], first["location"]) == ("communication_hang", "unknown")
+    assert second["text"].startswith("the GPU of rank 1 (node 1) is stuck")
+    assert quarantined(launch) == [1]
+
+
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "options",
     [{"backend": "nccl2", "fsdp": True, "evaluation_at": 12}, {"item": True}],

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import sys
 from collections.abc import Callable
 from threading import get_ident
+from time import monotonic
 from typing import Any
 
 import torch
@@ -19,11 +21,10 @@ import torch.distributed as dist
 from ftrain.checkpoint.device import Stream, in_cuda_graph
 from ftrain.comms.rank_tables import OPERATIONS
 from ftrain.runtime.base.collective_kernels import (
-    KEY,
     Kernel,
     Operator,
+    add_kernel,
     flat,
-    handle_of,
     intercepting,
     keys_below,
     library,
@@ -76,6 +77,7 @@ class CollectiveHooks:
         self.follows_waits = False  # those two are installed for timed steps and for transfers
         self._has_transferred = False  # in this step
         self._marks_backward = False
+        self.other_thread_s = -math.inf  # when a thread that does not train has made a collective
         self._progress: GpuProgress = timer.progress
         self._thread = get_ident()
         self._closed = False
@@ -95,7 +97,6 @@ class CollectiveHooks:
             self._wait_kernel = wrapped(
                 wait_tensor, self._begin_tensor_wait, self._end_any_wait, wait_cost, self._below
             )
-            self._wait_handle: Any = None
             undo.enter_context(intercepting(self._collective_kernel, collectives=False))
             undo.callback(self._for_waits.close)
             undo.callback(self._for_timing.close)
@@ -118,8 +119,7 @@ class CollectiveHooks:
         """Between two steps: install the hooks on collectives."""
         self._for_timing.enter_context(intercepting(self._collective_kernel, transfers=False))
         functional = library("_c10d_functional", self._for_timing)
-        functional.impl("wait_tensor", self._wait_kernel, KEY, with_keyset=True)
-        self._wait_handle = handle_of("_c10d_functional::wait_tensor")
+        add_kernel(functional, "wait_tensor", self._wait_kernel, self._for_timing)
         self._follow_waits()
 
     def stop_timing(self) -> None:
@@ -225,7 +225,10 @@ class CollectiveHooks:
         if tensor.is_cuda and in_cuda_graph():
             self._progress.has_graphs = True
             return None
-        if not self._in_training_thread() or tensor.is_meta or group.size() == 1:
+        if not self._in_training_thread():
+            self.other_thread_s = monotonic()
+            return None
+        if tensor.is_meta or group.size() == 1:
             return None
         self._recorder.check_backend(group, tensor.device)
         if not tensor.is_cuda:

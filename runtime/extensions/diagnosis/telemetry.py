@@ -40,6 +40,7 @@ from ftrain.runtime.step.budget.hook_cost import CostAccount
 from ftrain.snapshot.protocol.schedule import crossed
 
 _STEPS_AFTER_GPU_HANG = 1000  # are all timed, so that a GPU that sticks again is named
+_OTHER_THREAD_S = 60.0  # likewise the steps in this time after another thread's collective
 _TIMING_ORDERS = int(Word.TIMING_ORDERS)
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
 _SEQUENCES = list, tuple
@@ -229,7 +230,9 @@ class RankTelemetry:
         if self._words[_TIMING_ORDERS] != self._orders:
             self._orders = self._words[_TIMING_ORDERS]
             self._sampler.order(step, now_s)
-        if self._sampler.begin(step, now_s):
+        # torch does not lock its dispatch table for a call, so kernels stay while others use them.
+        in_use = now_s - hooks.other_thread_s < _OTHER_THREAD_S
+        if self._sampler.begin(step, now_s) or in_use:
             self._untimed = range(0)
             if not timer.timed:
                 hooks.start_timing()

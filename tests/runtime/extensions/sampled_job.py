@@ -21,6 +21,7 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime.base import collective_kernels
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.monitor.heartbeat import Heartbeat
@@ -228,7 +229,7 @@ def a_gpu_that_is_held_before_backward_has_not_entered_its_collectives():
 
 
 def installing_the_hooks_again_and_again_changes_nothing():
-    """It compiles nothing anew, warns of nothing and keeps nothing, while a thread communicates."""
+    """It compiles nothing anew, warns of nothing and keeps nothing."""
     graphs, hooks = [], telemetry._hooks
 
     def reduced(tensor):
@@ -246,10 +247,6 @@ def installing_the_hooks_again_and_again_changes_nothing():
         gc.collect()
         return len(gc.get_objects())
 
-    def communicate():
-        for _ in range(500):
-            dist.all_reduce(torch.ones(1), group=side_group)
-
     compiled = torch.compile(with_a_wait, backend=lambda graph, _: graphs.append(graph) or graph)
     assert compiled(values()).tolist() == [29.0] * 4
     compilations = len(graphs)
@@ -261,11 +258,23 @@ def installing_the_hooks_again_and_again_changes_nothing():
             hooks.before_untimed_step()
             assert compiled(values()).tolist() == [29.0] * 4
         assert len(graphs) == compilations
-        side_group = dist.new_group(backend="gloo")
-        (thread := threading.Thread(target=communicate)).start()
+        collective_kernels._KEPT_S = 0  # for which removed kernels are kept
         objects = switch(300)
-        thread.join()
         assert switch(300) < objects + 100
+
+
+def the_hooks_stay_while_another_thread_makes_collectives():
+    page[Word.STEP] = 3 * SAMPLE_EVERY - 1
+    with step():
+        pass
+    side_group = dist.new_group(backend="gloo")
+    with step():
+        thread = threading.Thread(
+            target=dist.all_reduce, args=(torch.ones(1), dist.ReduceOp.SUM, side_group)
+        )
+        thread.start()
+        thread.join()
+    assert telemetry.timed
 
 
 only_the_first_steps_and_the_sample_are_timed()
@@ -279,6 +288,7 @@ if on_gpu:
 else:
     no_refused_collective_and_none_of_another_thread_is_pending()
 installing_the_hooks_again_and_again_changes_nothing()
+the_hooks_stay_while_another_thread_makes_collectives()
 heartbeat.close()
 telemetry.close()
 assert (tables.pending(), page[Word.COLLECTIVES_UNREAD]) == ((), 0)
