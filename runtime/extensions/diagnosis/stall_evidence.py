@@ -29,6 +29,7 @@ _WATCH_SHARE = 0.08  # of the hang timeout in one phase, before the counters are
 _READ_SHARE = 0.08  # and with unchanged counters, before the entries are read
 _WATCH_S_MAX = 5.0  # for both: the agent's other timeouts do not grow with the step
 _WATCH_EVERY_S = 0.1
+_NOTICED_NS = 1_000_000_000  # after which this thread has surely seen a new step
 _READ_PAUSE = 20  # times the CPU time of the previous reading, which takes up to 70 ms
 
 
@@ -150,8 +151,8 @@ class StallEvidence:
         newest_completed = completed[-1].sequence if completed else 0
         for entry in entries:
             # A collective that the backend has refused stays incomplete, while later ones go on.
-            # Only gloo lets a collective overtake another one.
-            may_be_overtaken = not group.on_gpu and entry.enqueued_ns > self._moved_ns - 10**9
+            # Only gloo lets a collective overtake another one, which is allowed for within a step.
+            may_be_overtaken = not group.on_gpu and entry.enqueued_ns > self._moved_ns - _NOTICED_NS
             refused = entry.sequence < newest_completed and not may_be_overtaken
             holds_up_training = entry.thread == self._thread or entry.in_autograd_thread
             is_own = holds_up_training and entry.enqueued_ns > self._began_ns

@@ -194,7 +194,8 @@ def no_refused_collective_and_none_of_another_thread_is_pending():
         dist.group.WORLD.broadcast([values()], options)
     except (RuntimeError, ValueError):
         dist.barrier()
-    time.sleep(1.1)
+    with step():
+        time.sleep(1.1)
     with step():
         thread = threading.Thread(target=dist.all_reduce, args=(values(),))
         if rank == 1:
