@@ -220,15 +220,16 @@ DIAGNOSIS = Feature(
         "torch:ops.c10d.monitored_barrier_",
         *_each("torch:", "ops._c10d_functional.wait_tensor library.Library._destroy"),
         _CALLBACKS,
-        "torch.distributed:ProcessGroup._start_coalescing",
+        *_each("torch.distributed:", "ProcessGroup._start_coalescing _broadcast_coalesced"),
         _END_COALESCING,
     ),
     "slow ranks and hangs across nodes are not diagnosed",
     key="diagnosis",
     changes="With several ranks: kernels on the `c10d` operators for sends and receives, "
     "`ProcessGroup._start_coalescing` and `_end_coalescing`, to record transfers. In timed steps "
-    "also kernels on the other `c10d` operators and `wait_tensor`, `Work.wait`, `get_future` and "
-    "`Stream.wait_event`; in a step with transfers, `Work.wait` and `get_future`. On a GPU, "
+    "also kernels on the other `c10d` operators and `wait_tensor`, `Work.wait`, `get_future`, "
+    "`_broadcast_coalesced` and `Stream.wait_event`; in a step with transfers, `Work.wait` and "
+    "`get_future`. On a GPU, "
     "`torch.autograd._engine_run_backward`, to mark where backward begins. Two `ftrain_diagnosis` "
     "operators measure the cost. Threads follow the GPU and sample the main thread's stack",
 )

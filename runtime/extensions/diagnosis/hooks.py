@@ -85,6 +85,7 @@ class CollectiveHooks:
         self._gpu: torch.device | None = None  # of the newest collective on one
         self._times_stream_waits = False
         self._newest: GpuOperation | None = None  # of the asynchronous ones
+        self._broadcast: Span | None = None  # of DDP's buffers, while the host is inside
         self._coalesced: list[GpuOperation] | None = None  # to be launched together, as one Work
         core: Any = torch._C
         self._graph_task: Callable[[], int] = core._current_graph_task_id
@@ -120,6 +121,9 @@ class CollectiveHooks:
         self._for_timing.enter_context(intercepting(self._collective_kernel, transfers=False))
         functional = library("_c10d_functional", self._for_timing)
         add_kernel(functional, "wait_tensor", self._wait_kernel, self._for_timing)
+        # DDP broadcasts its buffers through this before forward, and waits for them in C++.
+        begin, end = self._begin_broadcast, self._end_broadcast
+        self._wrap(self._for_timing, dist, "_broadcast_coalesced", begin, end)
         self._follow_waits()
 
     def stop_timing(self) -> None:
@@ -149,7 +153,7 @@ class CollectiveHooks:
         if not self._timer.timed and get_ident() == self._thread:
             self._progress.mark()
 
-    def _wrap(self, patches: Patches, owner: type, name: str, begin: Begin, end: End) -> None:
+    def _wrap(self, patches: Patches, owner: Any, name: str, begin: Begin, end: End) -> None:
         if (cost := self._wrapper_costs.get(name)) is None:
             cost = self._wrapper_costs[name] = self._costs.add_hook()
         wrap_with(patches, owner, name, lambda original: wrapped(original, begin, end, cost))
@@ -271,7 +275,9 @@ class CollectiveHooks:
                     work.get_future()
             if recorded is not None and self._coalesced is not None:
                 self._coalesced.append(recorded)
-            if recorded is not None and (work is not None or self._coalesced):
+            if recorded is not None and self._broadcast is not None:
+                recorded.wait = self._broadcast
+            elif recorded is not None and (work is not None or self._coalesced):
                 recorded.wait = None
                 recorded.storage, recorded.in_backward = _storage_of(tensor), in_backward
                 self._recorder.expect_wait(recorded)
@@ -331,6 +337,16 @@ class CollectiveHooks:
             return None, None
         storage = _storage_of(tensor) if (tensor := args[1]).is_cuda else -1
         return self._begin_wait(self._recorder.take_unwaited(lambda o: o.storage == storage)), None
+
+    def _begin_broadcast(self, args: tuple[Any, ...]) -> _Wait | None:
+        if not self._in_training_thread():
+            return None
+        self._broadcast = self._begin_wait()
+        return self._broadcast, None
+
+    def _end_broadcast(self, wait: _Wait, result: Any) -> None:
+        self._broadcast = None
+        self._end_any_wait(wait, result)
 
     def _begin_stream_wait(self, args: tuple[Any, ...]) -> _Wait | None:
         """Collectives in another stream, as FSDP's are, hold up a step only where it waits."""

@@ -258,6 +258,10 @@ else:
     no_tensor_of_a_collective_stays_allocated()
 ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
 the_wait_for_a_late_rank_is_not_compute(ddp, 62)
+with_buffer = torch.nn.Linear(4, 4, device=device)
+with_buffer.register_buffer("mean", values())  # DDP broadcasts it before forward
+with_buffer = torch.nn.parallel.DistributedDataParallel(with_buffer)
+the_wait_for_a_late_rank_is_not_compute(with_buffer, 78)
 if backend != "gloo":
     hooked = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
     hooked.register_comm_hook(None, default_hooks.allreduce_hook)
