@@ -31,7 +31,7 @@ IN_STEPS = {
     5: "runtime.extensions.trackers.history:History.step_ended",
     6: "runtime.step.observers.budget:BudgetObserver._measure",
     7: "runtime.extensions.checks.restart.observer:step_digest",
-    8: "runtime.extensions.numerics.overflows:OverflowObserver._judge",
+    8: "runtime.extensions.numerics.overflows:isinstance",  # all that it calls without a scaler
 }
 
 
