@@ -41,6 +41,7 @@ from ftrain.snapshot.protocol.schedule import crossed
 
 _STEPS_AFTER_GPU_HANG = 1000  # are all timed, so that a GPU that sticks again is named
 _OTHER_THREAD_S = 60.0  # likewise the steps in this time after another thread's collective
+_STEPS_WITHOUT_REPLICAS = 2000  # until a rank that has never had any looks again
 _TIMING_ORDERS = int(Word.TIMING_ORDERS)
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
 _SEQUENCES = list, tuple
@@ -77,6 +78,7 @@ class RankTelemetry:
         self._repairs = config.numerics.enabled and not config.fleet.coordinator
         self._checkpoint_every = config.checkpoint.durable_every_steps
         self._comparisons = 0
+        self._has_replicas = False  # a digest has found some
         self._without_digest = range(0)  # the next boundaries, at which none can be due
         self._collectives, self._updates = -1, 0  # at the newest boundary
         self._update_steps = 0  # since the newest boundary that could have a digest
@@ -183,7 +185,11 @@ class RankTelemetry:
         self._schedule.taken(step, time.monotonic(), time.thread_time() - began_s)
         self._costs.add_digest(time.monotonic_ns() - began_ns)
         if started is not None:
+            self._has_replicas = True
             self._digests.append((started, self._collectives, self._updates))
+        elif not self._has_replicas and self._comparisons > FIRST_COMPARISONS:
+            # Finding out that all parameters are sharded takes a pass over the model.
+            self._without_digest = range(step, step + _STEPS_WITHOUT_REPLICAS)
 
     def _add_digests(self) -> None:
         while self._digests and self._digests[0][0].arrived.query():
