@@ -368,3 +368,20 @@ def during_the_write():
     body = loop().replace("total_steps=", f"config=['checkpoint.dir={rescue}'], total_steps=")
     assert "end 20" in run(tmp_path, body).stdout
     assert losses(tmp_path) == {step: loss for step, loss in undisturbed.items() if step >= 7}
+
+
+def test_a_forked_worker_still_ends_on_sigterm(tmp_path):
+    (tmp_path / "job.py").write_text("""
+import multiprocessing, time, torch, ftrain
+model = torch.nn.Linear(1, 1)
+session = ftrain.Session(model=model, optimizer=torch.optim.SGD(model.parameters()))
+context = multiprocessing.get_context("fork")
+started = context.Event()
+worker = context.Process(target=lambda: (started.set(), time.sleep(60)))
+worker.start()
+started.wait()
+worker.terminate()
+worker.join()
+print(worker.exitcode, session.stopping)
+""")
+    assert python(tmp_path, str(tmp_path / "job.py")).stdout == "-15 False\n"

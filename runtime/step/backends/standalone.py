@@ -689,6 +689,7 @@ class StandaloneBackend:
         """SIGTERM, SIGUSR1 and the first Ctrl-C ask for a stop at the next boundary."""
         if threading.current_thread() is not threading.main_thread():
             return
+        pid = os.getpid()
         for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT):
             before = signal.getsignal(number)
             if before not in (signal.SIG_DFL, signal.default_int_handler):
@@ -697,6 +698,8 @@ class StandaloneBackend:
             def ask(number: int, frame: FrameType | None, before: Any = before) -> None:
                 self.stop_asked = True
                 signal.signal(number, before)
+                if os.getpid() != pid:  # a forked worker, whose pool waits for it to end
+                    signal.raise_signal(number)
 
             signal.signal(number, ask)
             self._handlers.append((number, ask, before))
