@@ -11,6 +11,7 @@ import contextlib
 import json
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +50,7 @@ class Clock:
             dist.barrier()
             raise Measured
         self._batches += 1
-        time.sleep(STEP_S)
+        time.sleep(STEP_S * self._steps / (self._last - self._first))  # a share for each batch
 
 
 class Model(torch.nn.Module):
@@ -74,7 +75,22 @@ class Model(torch.nn.Module):
             parameter.grad = torch.ones_like(parameter)
         optimizer.step()
         optimizer.zero_grad()
+        # From now on torch's loops pass over the others, whose noise would hide what is measured.
+        optimizer._init_group = partial(_first_only, optimizer._init_group)
+        optimizer.zero_grad = self.zero_grad
         return optimizer
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Drop the only gradient."""
+        self.layers[0].weight.grad = None
+
+    def train(self, mode: bool = True) -> Model:
+        """Trainer calls it for each batch."""
+        return self
+
+
+def _first_only(init_group: Any, group: dict[str, Any], *lists: Any) -> Any:
+    return init_group({**group, "params": group["params"][:1]}, *lists)
 
 
 class Stream(IterableDataset[dict[str, torch.Tensor]]):
@@ -163,6 +179,7 @@ def trainer_loop(model: Model, data: Any, variant: str, protected: bool) -> None
     optimizers = model.make_optimizer(), None
     trainer = transformers.Trainer(model, arguments, train_dataset=data, optimizers=optimizers)
     trainer.accelerator.prepare_model = lambda model, **_: model  # DDP would take most of the time
+    trainer._get_grad_norm = lambda *_, **__: 0.0
     if protected:
         import ftrain
 
