@@ -22,7 +22,7 @@ def layers(count):
     return made
 
 def begin(*_):
-    if step in (*range(10, 18), *range(30, 38)):
+    if step in (*range(12, 20), *range(38, 46)):  # a snapshot's next ten have fingerprints
         tracemalloc.start()
         sys.setprofile(lambda frame, event, argument: work.__setitem__(0, work[0] + 1))
 
@@ -70,14 +70,17 @@ for step, batch in session.steps():
 @pytest.mark.end_to_end
 def test_the_work_does_not_grow_with_the_state_and_a_stop_saves_its_step(tmp_path):
     (tmp_path / "train.py").write_text(COUNTED)
-    launch = run_launch(tmp_path, "--nproc-per-node=2", "snapshot.every_steps=25", code=75)
+    # A busy machine must not have the steps timed.
+    tokens = "--nproc-per-node=2", "snapshot.every_steps=25", "detection.slow_ratio=1000"
+    launch = run_launch(tmp_path, *tokens, code=75)
     found, labels = json.loads((tmp_path / "found0").read_text())
     # Calls show loops in Python, and memory those in C.  The least leaves out periodic reviews.
     (calls, memory), (more_calls, more_memory) = (
         map(min, zip(*(found[str(step)] for step in range(first, first + 8)), strict=True))
-        for first in (10, 30)
+        for first in (12, 38)
     )
     assert 100 < more_calls < calls + 100  # with 1,000 more tensors
+    assert calls < 800  # the profiler's events, which are about two for a call
     assert 0 < more_memory < memory + 1000
     parts = "describe_state record_step restart_check restore snapshot step_boundary"
     assert labels == [f"ftrain::{part}" for part in (*parts.split(), "wait_for_snapshot")]
