@@ -275,7 +275,7 @@ def plot(curve: dict[float, tuple[float, float]], points: Sequence[Record], path
     ):
         axes.plot(times, [100 * curve[at][n] for at in times], c=f"C{n}", label=label)
         real = [point["mtbf_s"] for point in points], [100 * point[key] for point in points]
-        axes.plot(*real, "o", c=f"C{n}", label=None if n == 0 else "measured in real runs")
+        axes.plot(*real, "o", c=f"C{n}", label="measured in real runs" if n and points else None)
     even_s = max((at for at in times if curve[at][0] <= curve[at][1]), default=times[0])
     if even_s < times[-1]:
         axes.axvspan(even_s, times[-1], color="0.92", label="ftrain loses more")
