@@ -698,7 +698,8 @@ class StandaloneBackend:
             def ask(number: int, frame: FrameType | None, before: Any = before) -> None:
                 self.stop_asked = True
                 signal.signal(number, before)
-                if os.getpid() != pid:  # a forked worker, whose pool waits for it to end
+                # A pool ends its forked workers with SIGTERM, and waits for them.
+                if number == signal.SIGTERM and os.getpid() != pid:
                     signal.raise_signal(number)
 
             signal.signal(number, ask)
