@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Reversible, Sequence
 from itertools import chain, compress
 from typing import Any
 
@@ -50,11 +50,12 @@ class Places:
         found = [len(parameters)]
         values = [*parameters[:1], *parameters[-1:]]
         for optimizer in self._optimizers:
-            states = kept_by(optimizer).values()
-            found += [len(states), *(len(group["params"]) for group in optimizer.param_groups)]
-            if states:
-                ends = [next(iter(states)), next(reversed(states))]
-                values += values_in(_instances(ends, Mapping))
+            kept = kept_by(optimizer)
+            found += [len(kept), *(len(group["params"]) for group in optimizer.param_groups)]
+            ends = [next(iter(kept.values()), None)]
+            if isinstance(kept.values(), Reversible):  # a wrapper's own mapping may not be
+                ends.append(next(reversed(kept.values()), None))
+            values += values_in(_instances(ends, Mapping))
         for tensor in _instances(values, torch.Tensor):
             found.append(id(tensor))
             if type(tensor) in _PLAIN_TYPES and tensor.layout is torch.strided:

@@ -111,7 +111,7 @@ class TrainingState:
         self._inserted: list[StateTensor] = []  # the nested tensors of the state being loaded
         self._saved_per_rank: frozenset[str] | None = None  # while a state is being loaded
         self._extraction = Extraction(rank, world_size)  # of the newest small tree
-        self._unreleased = False  # that may hold tensors
+        self._unreleased = False  # the extraction may still hold tensors
         self._quick = False  # small() is called for a quick description
         self._described: tuple[StateTensor, ...] = ()
         self._witnesses: tuple[tuple[StateTensor, ...], tuple[StateTensor, ...]] = (), ()
@@ -258,6 +258,7 @@ class TrainingState:
             self._layout, self._storages = layout, storages_of(layout.tensors)
         if exchanged or layout is not before:
             self.layout_changes += 1
+            self._witnesses = (), ()  # they would keep replaced tensors allocated
             if seemed_current:
                 self._sample_suffices = False
         return layout

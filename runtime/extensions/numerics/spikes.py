@@ -69,7 +69,7 @@ class SpikeObserver(StepObserver):
         self._detector = SpikeDetector(saved.get("detector"))
         self._waiting = deque(_Update(*one) for one in saved.get("waiting", ()))
         self._sums: dict[str, tuple[Any, int]] = {}  # of the current update, and of how many
-        self._on_gpu = False  # a value has been
+        self._on_gpu = False  # some value has come from a GPU, so updates are judged late
         self._start = self._run.step
         self._run.spikes = lambda: self._state() or {}
         check([SPIKE_VALUES], self._lifecycle.warn)

@@ -1,6 +1,8 @@
 """A quick description saves what a full one would have, or is refused."""
 
 import random
+import weakref
+from collections import UserDict
 
 import pytest
 import torch
@@ -115,3 +117,20 @@ def test_a_change_that_the_sample_has_missed_ends_quick_descriptions():
     assert not job.training.layout_seems_current()
     job.run.describe({})
     assert not job.training.layout_seems_current()
+
+
+def test_replaced_tensors_are_freed():
+    job = Job()
+    job.quick()
+    old = weakref.ref(job.middle().untyped_storage())
+    replace_memory(job)
+    job.run.describe({})
+    assert old() is None
+
+
+def test_optimizer_state_may_be_any_mapping():
+    job = Job()
+    job.optimizer.state = UserDict(job.optimizer.state)
+    job.optimizer.state.pop(job.middle())
+    job.run.describe({})
+    assert job.accepts(job.quick())
