@@ -22,6 +22,7 @@ from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.ddp import Layouts
 from ftrain.runtime.state.imported import IMPORTED, telling
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.long_work import LongWork
 from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
@@ -63,6 +64,7 @@ class RunState:
         self.restored_spikes: Mapping[str, Any] = {}
         self.overflows: Callable[[], dict[str, Any]] = dict  # the updates that a scaler is skipping
         self.restored_overflows: Mapping[str, Any] = {}
+        self.long_work = LongWork()
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
         SHAPES.follow()

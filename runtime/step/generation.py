@@ -96,6 +96,8 @@ class Generation:
         the registered objects have their values.  ``alone``: the ranks connect only afterwards.
         """
         run.loss, run.restored_inventory = LossWatch.of(self.environment), None
+        grace_s = self.environment.config.launch.stop_grace_s
+        run.long_work.begin_generation(self.backend.epoch, grace_s)
         NOTES.clear()
         barrier, owner = RestoreBarrier() if alone else self.barrier(waiting), run.training.owner
         progress = RestoreProgress(self.page, barrier)

@@ -69,6 +69,7 @@ class Backend(Protocol):
         self, state: TrainingState, progress: RestoreProgress | None = None
     ) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
+    def request_snapshot(self) -> None: ...
     def is_due(self, step: int) -> bool: ...
     def capture(
         self,
@@ -295,6 +296,10 @@ class SnapshotBackend:
     def start_at(self, step: int) -> None:
         """Training starts or resumes at boundary ``step``."""
         self.pacer.start_at(step)
+
+    def request_snapshot(self) -> None:
+        """On all ranks: the next boundary after an update is due, whatever the schedule says."""
+        self.pacer.requested = True
 
     def is_due(self, step: int) -> bool:
         """Whether :meth:`capture` would take boundary ``step``.  If not, it need not be called."""

@@ -436,6 +436,9 @@ class StandaloneBackend:
         """Training starts or resumes at boundary ``step``."""
         self._previous = step
 
+    def request_snapshot(self) -> None:
+        """Do nothing: there are no snapshots, and a checkpoint would pause training."""
+
     def is_due(self, step: int) -> bool:
         """Whether :meth:`capture` would write boundary ``step``.  If not, it need not be called."""
         self._decided = step, self._config.enabled and self._decide(step)

@@ -21,6 +21,7 @@ class Pacer:
         self.schedule: Schedule | None = None  # in force; it changes only between optimizer updates
         self.next_is_due = True  # every update gets a snapshot
         self.every_update = False  # whatever the schedule says
+        self.requested = False  # the next update gets a snapshot
         self.timetable = Timetable()
         self.parity_wait_s = 0.0  # in all
         self._config, self._checkpoints = config.snapshot, config.checkpoint
@@ -48,9 +49,11 @@ class Pacer:
 
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
+        forced = last or self.every_update or self.requested
+        self.requested = False
         if self.may_wait:
             self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
-        elif step in self._quiet_steps and not (last or self.every_update or self._has_news):
+        elif step in self._quiet_steps and not (forced or self._has_news):
             self._lag_unchecked = not copied_step_s
             self._previous = step
             return False
@@ -63,7 +66,7 @@ class Pacer:
             self.next_is_due = self.every_update or self.every <= step - self._previous
         self._previous = step
         self._quiet_steps = range(step + 1, self._next_event(step))
-        return due or last or self.every_update
+        return due or forced
 
     @property
     def _has_news(self) -> bool:
