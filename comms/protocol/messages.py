@@ -505,6 +505,7 @@ class RestorePlan:
     unchecked: str = ""  # why repeated steps are not compared with their first run
     checks_values: bool = False  # the ranks report a check all the same, of the script's values
     estimates: tuple[TierEstimate, ...] = ()  # of each tier that could be restored
+    replay_from: int = -1  # the first step of the failed update that is replayed
 
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""

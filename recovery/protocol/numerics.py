@@ -11,6 +11,8 @@ fails again, also on a spare if any     the batch or model   skip it if the budg
 A lasting spike or overflow is not replayed.  It leads to a rewind (rewind.py), as do bad batches in
 a row.
 
+The first replay takes a snapshot before the failed update, and whatever follows starts from that.
+
 Only the step's own result moves a replay on.  Any other failure leaves the state as it is, so the
 next generation replays the same step.  Every replay and every skip counts towards a limit.
 """
@@ -242,7 +244,10 @@ def with_replay(plan: RestorePlan, state: ReplayState) -> RestorePlan:
     """The plan, with the steps that its ranks skip and those that they check one by one."""
     restored = plan.version.step if plan.version is not None else 0
     until = state.check_until if state.check_until >= restored else -1
-    return replace(plan, skips=tuple(sorted({*plan.skips, *state.skips})), replay_until=until)
+    plan = replace(plan, skips=tuple(sorted({*plan.skips, *state.skips})), replay_until=until)
+    if state.replay is None or until < 0:
+        return plan
+    return replace(plan, replay_from=state.replay.failed.update_start)
 
 
 def _end(skip: Skip) -> int:

@@ -14,6 +14,7 @@ import ftrain.runtime.extensions.numerics.faults
 import ftrain.runtime.extensions.numerics.non_finite
 import ftrain.runtime.extensions.numerics.overflows
 import ftrain.runtime.extensions.numerics.spikes
+import ftrain.runtime.extensions.numerics.verified
 import ftrain.runtime.extensions.own_checkpoints.adoption
 import ftrain.runtime.extensions.pipeline.observer
 import ftrain.runtime.extensions.replicas.choice

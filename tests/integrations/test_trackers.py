@@ -23,9 +23,9 @@ def _local(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "offline")
 
 
-def attempt(folder, first, last, **plan):
+def attempt(folder, first, last, level=RestoreLevel.MEMORY, **plan):
     """The steps whose value gets through in an attempt that trains from ``first`` to ``last``."""
-    plan = RestorePlan(RestoreLevel.MEMORY, VersionId(1, first), **plan)
+    plan = RestorePlan(level, VersionId(1, first), **plan)
     history, passed = History(folder / FOLDER / "seed", 0, plan), []
     history.restored(first, plan)
     for step in range(first, last):
@@ -49,6 +49,31 @@ def test_repeated_steps_are_logged_again_only_if_their_values_are_new(tmp_path, 
     assert attempt(tmp_path, 6, 8, skips=skips) == [6, 7]
     forget_logged_values(tmp_path)
     assert attempt(tmp_path, 7, 8, skips=skips) == [7]
+
+
+def test_steps_that_are_repeated_before_a_failed_or_skipped_one_are_not_logged_again(tmp_path):
+    assert len(attempt(tmp_path, 0, 302)) == 302
+    assert attempt(tmp_path, 10, 302, replay_from=300, replay_until=301) == [300, 301]
+    skips = (Skip(300, 2),)
+    assert attempt(tmp_path, 10, 400, replay_until=302, skips=skips) == [*range(300, 400)]
+    rewound = (*skips, Skip(370, 30))
+    assert attempt(tmp_path, 10, 372, skips=rewound) == [370, 371]
+    withdrawn = (Skip(370, 30), Skip(500, 1))
+    assert attempt(tmp_path, 10, 303, skips=withdrawn) == [300, 301, 302]
+
+
+def test_a_replay_from_a_checkpoint_is_logged_again_because_any_step_may_have_failed(tmp_path):
+    attempt(tmp_path, 0, 6)
+    replay = {"replay_from": 5, "replay_until": 5}
+    assert attempt(tmp_path, 2, 6, RestoreLevel.DURABLE, **replay) == [2, 3, 4, 5]
+
+
+def test_a_record_of_an_earlier_release_has_only_the_number_of_skips(tmp_path):
+    attempt(tmp_path, 0, 6)
+    (path,) = tmp_path.glob(f"{FOLDER}/seed/*.logged")
+    path.write_text('{"newest":{"loss":[11,1]},"skips":1,"replay_until":-1}')
+    assert attempt(tmp_path, 3, 6, skips=(Skip(1),)) == []
+    assert attempt(tmp_path, 3, 6, skips=(Skip(1), Skip(5))) == [3, 4, 5]
 
 
 def test_a_run_directory_that_can_not_be_written_does_not_stop_logging(tmp_path, capsys):

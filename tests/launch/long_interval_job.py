@@ -1,6 +1,7 @@
 """A DDP job that meets a fault 200 steps after a snapshot.
 
-Its argument is the fault: none, kill, or nan for a bad batch.
+Its argument is the fault: none, kill, or nan for a bad batch.  Long before that batch, some
+logged losses are NaN and do no harm.
 """
 
 import os
@@ -35,8 +36,9 @@ def main(fault):
     layer, optimizer = build()
     model = torch.nn.parallel.DistributedDataParallel(layer)
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**7)
-    page, at = session._lifecycle.generation.page, Path("fault")
+    at = Path("fault")
     for step, _ in session.steps():
+        page = session._lifecycle.generation.page  # a rollback in place replaces it
         time.sleep(0.25 if fault == "none" else 0.005)
         loss = loss_of(model, step)
         if dist.get_rank() == 1 and fault != "none":
@@ -49,7 +51,8 @@ def main(fault):
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        session.log(loss=loss)
+        harmless = fault == "nan" and 10 <= step - page[Word.KEPT_STEP] < 20
+        session.log(loss=float("nan") if harmless else loss)
 
 
 if __name__ == "__main__":

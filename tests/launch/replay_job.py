@@ -99,6 +99,8 @@ def main(kind):
         steps = (step - epoch * EPOCH_STEPS for step in bad.get("unloadable", ()))
         loader.dataset.unloadable = {order[BATCH * i] for i in steps if 0 <= i < EPOCH_STEPS}
         for step, batch in session.steps():
+            with open(f"begun.{rank}.jsonl", "a") as file:
+                file.write(json.dumps({"step": step}) + "\n")
             while not rank and step == launch_context().formation.restore.replay_until:
                 if not os.path.exists("hold"):
                     break
@@ -110,6 +112,8 @@ def main(kind):
             updates = (step + 1) % accumulate == 0
             if kind == "ddp":
                 model.require_backward_grad_sync = updates
+            else:
+                model.set_requires_gradient_sync(updates)
             loss = (model(batch) - batch).square().mean()
             loss.backward()
             if updates:

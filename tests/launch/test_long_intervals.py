@@ -105,6 +105,9 @@ def test_a_bad_batch_is_found_by_a_replay_of_hundreds_of_steps(tmp_path):
         assert skip["skip"] == {"step": bad, "count": 1}
         wait_for(lambda: any(r.step > bad + 1 for r in read_status(launch.run_dir).nodes[0].ranks))
         stop(launch)
-        assert launch.events("incident")[0]["steps_recomputed"] >= long_interval_job.GAP
+        assert launch.events("numerics")[0]["data"]["step"] == bad
+        replay, skipping = launch.events("incident")
+        assert replay["steps_recomputed"] >= long_interval_job.GAP
+        assert skipping["restore"]["version"]["step"] == bad
         require_plain_weights(launch, skipped=bad)
         assert "assuming a failure every 1.0 d" in launch.shown

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ slow = pytest.mark.slow
 ONE_NODE = ("--nproc-per-node=2",)
 WITH_SPARE = ("--local-nodes=2", "--nproc-per-node=1", "--spares=1")
 NO_RESTARTS = "launch.max_restarts=0"
+FAR_APART = "snapshot.every_steps=1000"
 
 
 def running(folder, kind, *tokens, **options):
@@ -42,6 +44,11 @@ def weights(folder):
     return [rows(folder / f"weights.{rank}.jsonl")[-1]["weights"] for rank in (0, 1)]
 
 
+def runs_of_steps(folder):
+    """How often each step has begun on rank 0."""
+    return Counter(row["step"] for row in rows(folder / "begun.0.jsonl"))
+
+
 def saved_step(launch):
     return DurableStore(launch.run_dir / "checkpoints").survey().versions[0].step
 
@@ -51,7 +58,7 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
     with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, nan=[7], samples=True) as launch:
         assert launch.wait() == 1
         assert decisions(launch) == [("replay", 7), ("stop", 7)]
-        assert saved_step(launch) == 6  # the newest snapshot
+        assert saved_step(launch) == 7  # the schedule has snapshots at 6 and 9
         (error,) = launch.events("error")
         for part in ("step 7 ", "Rank 1", "batch 7 of epoch 0", "weight", "numerics=skip"):
             assert part in error["text"]
@@ -129,3 +136,46 @@ def test_a_bug_that_fails_every_batch_ends_the_job_and_leaves_no_skip(tmp_path):
         assert 'raise ValueError("label out of range")' in launch.shown
         assert saved_step(launch) == 3
         assert not RecoveryStore(launch.run_dir / "state").state.skips
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize(
+    ("kind", "tokens", "accumulate"),
+    [
+        ("ddp", ONE_NODE, 2),
+        ("ddp", (*ONE_NODE, "recovery.in_place=true"), 1),
+        ("fsdp2", (*WITH_SPARE, "snapshot.slots=3"), 1),
+        ("fsdp2", ("--local-nodes=2", "--nproc-per-node=1", "snapshot.lean=always"), 2),
+    ],
+    ids=["accumulation", "in_place", "spare", "lean"],
+)
+def test_verified_steps_are_not_computed_a_third_time(tmp_path, kind, tokens, accumulate):
+    tokens = (*tokens, FAR_APART, NO_RESTARTS, "numerics=skip")
+    with running(tmp_path, kind, *tokens, accumulate=accumulate, nan=[5], raises=[13]) as launch:
+        assert launch.wait() == 0
+        skipped = {4, 5, 12, 13} if accumulate == 2 else {5, 13}
+        assert weights(tmp_path) == [job.plain(skipped, accumulate=accumulate)] * 2
+        runs = runs_of_steps(tmp_path)
+        # Rank 0 may begin one more step before it learns of a failure.
+        assert max(runs[step] for step in runs.keys() - skipped - {6, 14}) == 2, runs
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("snapshots", [FAR_APART, "snapshot=off"])
+def test_a_job_that_stops_has_saved_all_updates_before_the_bad_one(tmp_path, snapshots):
+    with running(tmp_path, "fsdp2", *ONE_NODE, snapshots, accumulate=2, nan=[11]) as launch:
+        assert launch.wait() == 1
+        assert (decisions(launch)[-1], saved_step(launch)) == (("stop", 11), 10)
+    with running(tmp_path, "fsdp2", *ONE_NODE, snapshots, accumulate=2) as launch:
+        assert launch.wait() == 0
+        assert weights(tmp_path) == [job.plain(set(), accumulate=2)] * 2
+
+
+@pytest.mark.end_to_end
+def test_a_clean_replay_is_kept_without_waiting_for_the_schedule(tmp_path):
+    faults = schedule("nan_once,at_step:9,rank:0", "sigkill,at_step:14,rank:1")
+    with running(tmp_path, "ddp", *ONE_NODE, FAR_APART, faults) as launch:
+        assert launch.wait() == 0
+        assert decisions(launch) == [("replay", 9), ("transient", 9)]
+        assert launch.events("incident")[-1]["restore"]["version"]["step"] == 11
+        assert weights(tmp_path) == [job.plain(set())] * 2

@@ -71,7 +71,10 @@ class NumericsCluster(Cluster):
         super()._form(machine, form)
 
     def _step(self, node, rank, group):
-        step = rank.boundary
+        step, replay = rank.boundary, self.form.replay.replay
+        if replay is not None and node.formation.epoch == self.form.epoch:
+            plan = node.formation.restore
+            demand(plan.replay_from == plan.replay_until, "the replay would keep no verified step")
         skipped = {s.step + n for s in node.formation.restore.skips for n in range(s.count)}
         trains = rank.in_step and step not in skipped
         spike = step - 1 in self.spikes and step - 1 not in skipped

@@ -45,6 +45,11 @@ class FailedStep:
         return self.failure.step
 
     @property
+    def update_start(self) -> int:
+        """The first step of the failed update."""
+        return self.step if self.failure.update is None else self.failure.update.steps.step
+
+    @property
     def origin(self) -> int:
         """The one node that may be at fault, or -1."""
         if self.nodes == 1:

@@ -29,8 +29,8 @@ from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 
 _UPDATES_KEPT = 8  # an alarm is at most two updates late
-_FALSE_ALARMS_MAX = 3  # between two snapshots: each costs a pass over the state
-_BUFFERS_EVERY_STEPS = 100
+_FALSE_ALARMS_MAX = 3  # until the next snapshot or period: each costs a pass over the state
+_PERIOD_STEPS = 100
 _unreported: NumericsError | None = None  # outlives the Session
 _updating: weakref.ref[NonFiniteObserver] | None = None  # from an update to the end of its step
 
@@ -82,11 +82,12 @@ class NonFiniteObserver(StepObserver):
             self._lifecycle.skips.dropped_step = step
 
     def step_counted(self) -> None:
-        """Check the buffers now and then."""
+        """Once in each period, check the buffers and allow further checks of the state."""
         global _updating
         step, _updating = self._run.step, None
         self._loss: Any = self._lifecycle.logged.get("loss")
-        if not step % _BUFFERS_EVERY_STEPS:
+        if not step % _PERIOD_STEPS:
+            self._false_alarms = 0  # the next snapshot may be thousands of steps away
             self._buffers.start(step)
         if self._buffers.is_pending:
             self._buffers.poll()

@@ -24,7 +24,7 @@ from typing import TypeVar
 import msgspec
 
 from ftrain.comms.background import FileQueue
-from ftrain.comms.protocol.messages import RestorePlan
+from ftrain.comms.protocol.messages import RestorePlan, Skip
 
 FOLDER = "trackers"  # in the run directory
 _SET_UP = -1  # the place before the Session; 2n follows n steps, and 2n + 1 is inside the next
@@ -37,8 +37,9 @@ _T = TypeVar("_T")
 
 class _Record(msgspec.Struct):
     newest: dict[str, Position] = msgspec.field(default_factory=dict)
-    skips: int = 0  # these two are the restore plan's
+    skips: int = 0  # these three are the restore plan's
     replay_until: int = -1
+    skipped: tuple[Skip, ...] = ()  # earlier releases stored only their number
 
 
 class History:
@@ -211,9 +212,11 @@ class LoggedValues:
         self.begin_generation(plan)
 
     def begin_generation(self, plan: RestorePlan) -> None:
-        """After bad numbers the repeated steps have new values, which the tracker must get."""
-        if len(plan.skips) != self.record.skips or plan.replay_until > self.record.replay_until:
-            self.record, self.passed = _Record({}, len(plan.skips), plan.replay_until), {}
+        """From a failed or skipped step on the values are new, and the tracker must get them."""
+        if (step := _first_new_step(self.record, plan)) is not None:
+            newest = _before(self.record.newest, step)
+            self.record = _Record(newest, len(plan.skips), plan.replay_until, plan.skips)
+            self.passed = _before(self.passed, step)
         self.earlier = _newest(self.record.newest, self.passed)
         self._place, self._counts = _SET_UP, Counter[str]()
 
@@ -239,6 +242,25 @@ class Pending:
         """Call it once the tracker has them."""
         if self._log is not None and self.keys:
             self._history.store(self._log, self._record, self.keys)
+
+
+def _first_new_step(record: _Record, plan: RestorePlan) -> int | None:
+    """The step from which ``plan`` gives other values than those in ``record``, if it does."""
+    steps = []
+    if len(record.skipped) == record.skips:
+        steps = [skip.step for skip in set(record.skipped).symmetric_difference(plan.skips)]
+    elif len(plan.skips) != record.skips:
+        steps = [0]
+    is_replay = plan.replay_from >= 0 or not steps  # the step after a new skip is checked too
+    if is_replay and plan.replay_until > record.replay_until:
+        # Without snapshots, a bad update is found only at the next checkpoint.
+        steps.append(max(0, plan.replay_from) if plan.in_memory else 0)
+    return min(steps, default=None)
+
+
+def _before(positions: dict[str, Position], step: int) -> dict[str, Position]:
+    """The positions as they were when ``step`` began."""
+    return {key: min(at, (2 * step + 1, 0)) for key, at in positions.items()}
 
 
 def _newest(first: dict[str, Position], second: dict[str, Position]) -> dict[str, Position]:
