@@ -90,7 +90,7 @@ def test_lightning_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
     for path in saved:
         assert all_finite(torch.load(path, weights_only=True)["state_dict"])
 
-    roll_back(run, 12, "13:16")
+    roll_back(run, 13, "13:16")
     options = {"kills": [["batch", 25]], "checks": None}  # the first after those steps
     decisions, _ = with_bad_batches(run, LIGHTNING, SKIP, faults=[("nan_batch", 18)], **options)
     assert lost(decisions) == {18: 8}

@@ -13,6 +13,7 @@ from sim_schedule import CRASH_POINTS, Fault, Options, Schedule
 from ftrain.comms.membership.protocol import membership
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
+from ftrain.comms.membership.protocol.replay import FailedStep
 from ftrain.comms.protocol.messages import FailureKind, RankFailure
 from ftrain.configs.schema import NumericsConfig
 from ftrain.recovery.protocol import numerics, rewind
@@ -150,6 +151,7 @@ MUTANTS = {
     "no budget": ("over budget", numerics, "SKIP_WINDOW_STEPS", 0),
     "skips in a row": ("damaged", numerics, "SKIPS_IN_ROW_MAX", 100),
     "unbounded replays": ("moving", numerics, "REPLAYS_MAX", 100),
+    "nothing is kept": ("batch", FailedStep, "update_start", -1),
     "no wider range": ("recurring", rewind, "recurring", lambda *_: None),
     "always wider": ("spikes apart", rewind, "RECURS_WITHIN", 100),
     "no rewind budget": ("incurable", rewind, "used_budget", lambda *_: 0),
