@@ -145,6 +145,7 @@ class SnapshotClient:
         lock_pages: Callable[[memoryview], Lock] = Unlocked,
     ) -> None:
         self.denied = ""
+        self.parity_wanted = -1  # the step whose snapshot gets parity, whatever the interval
         self.schedule_status = ScheduleStatus()
         self.schedules: deque[Schedule] = deque()  # that have arrived, for the caller to take
         self.on_progress: Callable[[], None] = lambda: None
@@ -285,7 +286,7 @@ class SnapshotClient:
         with self._lock:
             if self._writing != version or held.version != version:
                 raise StateError(f"{version} was not begun, or given up for another")
-            message = ImageSealed(0, version, self._slot)
+            message = ImageSealed(0, version, self._slot, self.parity_wanted)
             try:
                 answer, _ = self._call(message, (Granted, Denied), self._wait(_SEALED_S_MAX))
             except PeerLostError:

@@ -517,7 +517,9 @@ class Manager:
         """Offer the newest commit, also on a new schedule: lean mode stalls until it has parity."""
         committed = self._store.custody.committed
         if committed is not None and self._ranks.parity.needed and self._protector.leads:
-            self._protector.held_by_all(committed, self._scheduling.parity_every)
+            is_wanted = self._ranks.parity.step < self._ranks.parity_wanted <= committed.step
+            every = 0 if is_wanted else self._scheduling.parity_every
+            self._protector.held_by_all(committed, every)
 
     def _drop_surplus(self) -> None:
         for rank, slot in self._store.drop_surplus():

@@ -123,6 +123,7 @@ class RankServer:
         self.patient = True  # a rank may wait for other nodes; once, until they are heard again
         self._told_short = False
         self.parity = ParityStatus()
+        self.parity_wanted = -1  # see ImageSealed
         self.schedule = ScheduleStatus()
         self._growth: dict[int, asyncio.Lock] = {}  # by rank
 
@@ -491,6 +492,7 @@ class _RankSession:
         self._require_current(message.version)
         if message.slot not in range(self._store.custody.slots_per_rank):
             raise LocalProtocolError(f"there is no slot {message.slot}")
+        self._server.parity_wanted = message.parity_wanted
         try:
             self._store.seal(self.rank, message.slot, message.version)
         except (CorruptionError, StateError) as error:

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from copy import deepcopy
+from functools import partial
 from operator import attrgetter
 from typing import Any, Protocol, runtime_checkable
 
@@ -33,9 +34,11 @@ from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, Traine
 from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state
 from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
+from ftrain.runtime.integrations import trainer_work
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
+from ftrain.runtime.integrations.trainer_work import NextStep
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
 from ftrain.runtime.state.data.dataset_summary import summarize
 from ftrain.runtime.state.data.dataset_watch import difference
@@ -120,6 +123,7 @@ class StepDriver:
         self.ends_in_steps = False  # a hook may end training between a batch and its update
         self.has_prefetched = False  # the framework already holds the next batch of a stream
         self.completes_steps = False  # the adapter delays a stop between a step's batches
+        self.next_step: Callable[[], NextStep] = NextStep  # asked at each boundary
         self._skipped = False  # the current step is left out, and has had all its batches
         self._checked = 0  # optimizer steps at the last check of the state
         self._bad_state: NumericsError | None = None
@@ -148,6 +152,11 @@ class StepDriver:
                 "call the inherited loop, or use ftrain.Session in the loop that replaces it"
             )
         return self._lifecycle
+
+    @property
+    def is_open(self) -> bool:
+        """Whether :meth:`open` was called."""
+        return self._lifecycle is not None
 
     @property
     def _experiment(self) -> Experiment:
@@ -486,6 +495,8 @@ class StepDriver:
 
     def _begin_step(self, position: WrappedPosition) -> Any:
         lifecycle = self.lifecycle
+        if lifecycle.stage is Stage.IN_STEP:
+            trainer_work.prepare_for(lifecycle, self.next_step())
         self._end_step()
         if self.group is not None and not self.group.plan_step(position.offset):
             raise StopIteration
@@ -542,6 +553,16 @@ class StepDriver:
             if self.group is not None:
                 self.group.before_using_weights()
             return call(*arguments, **named)
+
+    def evaluate(self, call: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        """Have the framework evaluate, as :meth:`checked` does."""
+        checked = partial(self.checked, call, *arguments, **named)
+        return trainer_work.evaluate(self._lifecycle, checked) if self._lifecycle else checked()
+
+    def save(self, call: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        """Have the framework write its own checkpoint, as :meth:`checked` does."""
+        checked = partial(self.checked, call, *arguments, **named)
+        return trainer_work.save(self._lifecycle, checked) if self._lifecycle else checked()
 
     def before_batch(self) -> None:
         """The framework is about to train on a batch."""
@@ -607,6 +628,33 @@ class StepDriver:
             )
         self._session.close()
         self.files.finish()
+
+    def exit(self, *, step_complete: bool, epoch_done: bool) -> None:
+        """A hook has called ``sys.exit(0)``: save the newest step, for a later launch to continue.
+
+        Args:
+            step_complete: the framework has counted the newest update, and stepped its schedulers.
+            epoch_done: the hooks for the epoch's end have begun, and are not to run again.
+        """
+        lifecycle = self._lifecycle
+        if lifecycle is None or lifecycle.stage is not Stage.IN_STEP:
+            return
+        self._proceed()
+        if self._step_done and not step_complete:
+            kept = lifecycle.generation.page[Word.KEPT_STEP]
+            lifecycle.warn(
+                f"a hook has exited in the middle of step {lifecycle.run.step}, after its update, "
+                f"so the run is saved at step {kept}: to save all steps, exit at the end of a "
+                "step, or set the trainer's stop flag"
+            )
+            lifecycle.leave()
+            return
+        if self._step_done:
+            if epoch_done:  # no limit has ended the run, so any launch continues it
+                self._ended = {"limits": None, "epoch_done": True, "paused": False, "before": None}
+            self._end_step()
+        lifecycle.abandon_step()
+        lifecycle.keep_update()
 
     def close(self) -> None:
         """The training call is returning or raising."""

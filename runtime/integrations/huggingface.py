@@ -11,6 +11,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,9 +20,11 @@ from torch.utils.data import DataLoader
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.experiment.program import TrainerCall
+from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
+from ftrain.runtime.integrations.exits import may_exit, on_clean_exit
 from ftrain.runtime.integrations.huggingface_groups import join_trainer, require_supported_in_group
 from ftrain.runtime.integrations.huggingface_state import (
     TrainerProgress,
@@ -44,6 +47,7 @@ _EPOCH_ARGUMENTS = (
     "steps_trained_in_current_epoch",
 )
 _FROM_FTRAIN = "ftrain"  # in place of a checkpoint's path, which Trainer needs to skip batches
+_BEFORE_UPDATE = ("on_step_begin", "on_substep_end", "on_pre_optimizer_step")
 
 
 class HuggingFaceAdapter:
@@ -56,6 +60,8 @@ class HuggingFaceAdapter:
         self._epoch_offset = 0  # Trainer's loop counts from 0 in a resumed run too
         self._steps_in_epoch = 0
         self._told_to_stop = False  # and not out of epochs
+        self._step_ended = False  # Trainer has counted the newest update
+        self._epoch_ended = False  # after its last batch, and until the next epoch's first
         self._delayed_stops: list[str] = []  # flags of TrainerControl, until the step's update
         self._patches = Patches()
         self._no_update = Patches()  # at the end of a skipped step
@@ -92,14 +98,19 @@ class HuggingFaceAdapter:
             if driver.environment.config.recovery.in_place:
                 patches.wrap(trainer.callback_handler, "call_event", self._call_event)
             patches.wrap(trainer, "training_step", self._training_step)
-            patches.wrap(trainer, "_evaluate", driver.checked)
-            patches.wrap(trainer, "_save_checkpoint", driver.checked)
+            patches.wrap(trainer, "_evaluate", driver.evaluate)
+            patches.wrap(trainer, "evaluate", self._timed_evaluate)
+            patches.wrap(trainer, "_save_checkpoint", driver.save)
             patches.wrap(trainer, "_run_epoch", self._run_epoch)
             patches.wrap(trainer, "_finalize_training", self._finalize_training)
+            patches.enter_context(on_clean_exit(self._exit))
             if not driver.will_resume():
                 return train(*arguments, **named)
             self._ignore_checkpoint_of_subclass(patches)
             return self._without_checkpoint(train, *arguments, **named)
+
+    def _exit(self) -> None:
+        self._driver.exit(step_complete=self._step_ended, epoch_done=self._epoch_ended)
 
     def _describe(self, call: TrainerCall) -> None:
         args = self._trainer.args
@@ -135,6 +146,8 @@ class HuggingFaceAdapter:
     def _on_train_begin(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         trainer, driver = self._trainer, self._driver
         driver.limits = [state.max_steps]
+        driver.next_step = self._next_step
+        driver.ends_in_steps = may_exit(trainer.callback_handler.callbacks, _BEFORE_UPDATE)
         if driver.group is not None:  # the Session is about to look at the data
             _create_collator_generator(trainer)
         driver.open(
@@ -164,6 +177,18 @@ class HuggingFaceAdapter:
         elif driver.saved is not None:
             self._epoch_offset = self._progress.epoch
         return control
+
+    def _next_step(self) -> trainer_work.NextStep:
+        args, state = self._trainer.args, self._trainer.state
+        ends_epoch = self._steps_in_epoch - self._batches_done() <= args.gradient_accumulation_steps
+        return next_steps.of_huggingface(args, state, self._progress.epoch, ends_epoch=ends_epoch)
+
+    def _timed_evaluate(self, evaluate: _Call, /, *arguments: Any, **named: Any) -> Any:
+        """A callback may call it at a period of its own, and with other data than Trainer does."""
+        call = partial(evaluate, *arguments, **named)
+        if not self._driver.is_open:
+            return call()
+        return trainer_work.evaluate(self._driver.lifecycle, call, "trainer.evaluate()")
 
     def _call_event(self, call: _Call, *arguments: Any, **named: Any) -> Any:
         return self._trainer.control if self._driver.discarding else call(*arguments, **named)
@@ -319,6 +344,7 @@ class HuggingFaceAdapter:
 
     def _training_step(self, training_step: _Call, *arguments: Any, **named: Any) -> Any:
         self._driver.before_batch()
+        self._step_ended = self._epoch_ended = False
         if self._driver.skipping:
             if self._trainer.accelerator.sync_gradients:
                 self._leave_out_update()
@@ -359,6 +385,7 @@ class HuggingFaceAdapter:
 
     def _on_step_end(self, hook: _Call, *arguments: Any, **named: Any) -> Any:
         self._apply_delayed_stops()
+        self._step_ended = True
         if self._driver.skipping:
             self._no_update.close()
             self._progress.leave_out_step()
@@ -369,6 +396,7 @@ class HuggingFaceAdapter:
 
     def _on_epoch_end(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         self._apply_delayed_stops()  # a stream has ended within the step
+        self._epoch_ended = self._epoch_done()
         stops = control.should_training_stop and state.global_step < state.max_steps
         if stops and not self._epoch_done():
             self._driver.interrupt_epoch()

@@ -7,6 +7,7 @@ of an interrupted epoch.
 
 from __future__ import annotations
 
+import math
 import re
 import signal
 import sys
@@ -23,7 +24,9 @@ from torch.utils.data import DataLoader, Dataset
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.experiment.changes import limit_of
+from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.accumulation import set_up_lightning
+from ftrain.runtime.integrations.exits import may_exit, on_clean_exit
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
 from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
@@ -45,6 +48,13 @@ _REFUSED_CALLBACKS = (
     "LearningRateFinder",
     "BatchSizeFinder",
 )
+_BEFORE_UPDATE = (
+    "on_train_batch_start",
+    "training_step",
+    "on_before_backward",
+    "on_after_backward",
+    "on_before_optimizer_step",
+)
 _NOT_TRAINING = re.compile("val|test|predict|dev", re.IGNORECASE)
 
 
@@ -62,6 +72,9 @@ class LightningAdapter:
         self._trainer, self._driver, self._package = trainer, attachment.driver, package
         self._progress = FitProgress(trainer, package)
         self._patches = Patches()
+        self._stepped_before = 0  # Lightning's count of updates, before the newest batch
+        self._epoch_ended = False  # after its last batch, and until the next epoch's first
+        self._weights_swapped = False  # perhaps, by a validation that an exit has cut short
         _require_supported(trainer, package)
 
     def __call__(self, fit: _Call, *arguments: Any, **named: Any) -> Any:
@@ -83,7 +96,7 @@ class LightningAdapter:
             patches.wrap(loop, "on_advance_end", self._on_epoch_end)
             patches.wrap(loop, "on_run_start", self._on_run_start)
             patches.wrap(loop, "on_run_end", self._on_run_end)
-            patches.wrap(trainer, "save_checkpoint", driver.checked)
+            patches.wrap(trainer, "save_checkpoint", driver.save)
             patches.wrap(epoch_loop, "advance", self._advance)
             patches.wrap(epoch_loop.automatic_optimization, "run", self._optimize)
             patches.wrap(epoch_loop.manual_optimization, "run", self._optimize)
@@ -104,12 +117,25 @@ class LightningAdapter:
         _require_supported(trainer, self._package)  # with the model's callbacks
         try:
             self._open()
-            if driver.saved is None:
-                run()
-            else:
-                self._run_resumed(run)
+            with on_clean_exit(self._exit):
+                if driver.saved is None:
+                    run()
+                else:
+                    self._run_resumed(run)
         finally:
             driver.close()
+
+    def _exit(self) -> None:
+        """Count the newest batch as Lightning would have after the hook that has exited."""
+        driver, loop = self._driver, self._trainer.fit_loop.epoch_loop
+        batches = loop.batch_progress.current
+        is_reloaded = driver.position is None or driver.position.epoch != self._progress.epoch
+        complete = batches.processed == batches.ready and not (is_reloaded or self._weights_swapped)
+        if complete and driver.lifecycle.updated:
+            if batches.completed < batches.processed:
+                loop.batch_progress.increment_completed()
+            loop._batches_that_stepped = self._stepped_before + (not loop._should_accumulate())
+        driver.exit(step_complete=complete, epoch_done=self._epoch_ended)
 
     def _open(self) -> None:
         trainer, driver = self._trainer, self._driver
@@ -150,8 +176,19 @@ class LightningAdapter:
             **averages,
         )
         driver.lifecycle.configure_loop(overlap_closures=True)
+        driver.next_step = partial(self._next_step, callbacks_of(trainer, "ModelCheckpoint"))
         hook = getattr(trainer.lightning_module.on_train_batch_start, "__qualname__", "")
         driver.ends_in_steps = hook != "ModelHooks.on_train_batch_start"  # it may return -1
+        owners = [trainer.lightning_module, *trainer.callbacks]
+        driver.ends_in_steps |= may_exit(owners, _BEFORE_UPDATE)
+
+    def _next_step(self, checkpoints: list[Any]) -> trainer_work.NextStep:
+        trainer = self._trainer
+        batches = trainer.accumulate_grad_batches
+        if not trainer.lightning_module.automatic_optimization:
+            batches = self._progress.step_batches
+        step_s = self._driver.lifecycle.generation.records.median_s
+        return next_steps.of_lightning(trainer, checkpoints, batches, step_s)
 
     def _register_signal_handlers(self, register: _Call) -> None:
         """Except under torchrun, SIGTERM is left to ftrain and the script.  Lightning's handler
@@ -205,9 +242,12 @@ class LightningAdapter:
         if self._interrupts_epoch():
             self._progress.epoch = self._trainer.current_epoch  # it may have had no batch
             self._driver.interrupt_epoch()
+        self._epoch_ended = self._trainer.fit_loop.epoch_loop._num_ready_batches_reached()
         on_advance_end()
 
     def _advance(self, advance: _Call, fetcher: Any) -> None:
+        self._stepped_before = self._trainer.fit_loop.epoch_loop._batches_that_stepped
+        self._epoch_ended = False
         with suppress(_SkippedBatch):
             advance(fetcher)
             return
@@ -247,7 +287,18 @@ class LightningAdapter:
         self._driver.pause()
         if self._interrupts_epoch() and not self._validation_is_due():
             self._driver.interrupt_epoch()
-        return self._driver.checked(validate)
+        connector = self._trainer._logger_connector
+        first_iteration = connector._first_loop_iter
+        modes = {module: module.training for module in self._trainer.lightning_module.modules()}
+
+        def leave_validation() -> None:
+            connector._first_loop_iter = first_iteration
+            for module, training in modes.items():
+                module.training = training
+            self._weights_swapped = self._progress.may_swap_weights()
+
+        with on_clean_exit(leave_validation):
+            return self._driver.evaluate(validate)
 
     def _validation_is_due(self) -> bool:
         """Whether Lightning would validate now even if it were not about to stop."""
@@ -300,9 +351,22 @@ class LightningAdapter:
         self._progress.epoch = self._trainer.current_epoch
         batch = driver.next_batch()
         driver.has_prefetched = bool(fetcher.batches)
+        if self._awaits_end_of_stream():
+            driver.has_prefetched = False  # so that each boundary is described in advance
+            if fetcher.done:
+                driver.lifecycle.keep_update()
         if driver.skipping:
             raise _SkippedBatch
         return batch, self._trainer.fit_loop.batch_idx + 1, 0
+
+    def _awaits_end_of_stream(self) -> bool:
+        """Whether a long validation follows the last batch, which shows only once it is drawn."""
+        trainer = self._trainer
+        return (
+            trainer.val_check_batch == math.inf
+            and trainer.fit_loop.epoch_loop._should_check_val_epoch()
+            and not trainer_work.evaluation_is_short(self._driver.lifecycle)
+        )
 
     def _resume(self) -> None:
         trainer, driver = self._trainer, self._driver

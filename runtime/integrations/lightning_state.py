@@ -99,6 +99,14 @@ class FitProgress:
                 met.append(left_s <= 0)
         return [trainer.strategy.reduce_boolean_decision(one, all=False) for one in met]
 
+    def may_swap_weights(self) -> bool:
+        """Whether a hook may put other weights into the model for the time of a validation."""
+        trainer = self._trainer
+        owners = [trainer.lightning_module, *trainer.callbacks]
+        hooks = ("on_validation_start", "on_validation_epoch_start")
+        own = (_overrides(owner, hook, self._package) for owner in owners for hook in hooks)
+        return any(own) or bool(callbacks_of(trainer, "WeightAveraging"))
+
     def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
         """``saved`` as it was ``before`` a pause, but checkpoint callbacks keep newer files."""
         state = saved | before | {k: saved[k] for k in ("checkpoints", "batches_that_stepped")}

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.session import driven
 from ftrain.runtime.state.kept import KEPT
@@ -47,6 +49,10 @@ class TitanAdapter:
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
             patches.wrap(self._trainer, "train_step", self._train_step)
+            if self._checkpointer is not None:
+                patches.wrap(self._checkpointer, "save", self._save)
+            if (validator := getattr(self._trainer, "validator", None)) is not None:
+                patches.wrap(validator, "validate", self._validate)
             try:
                 if self._attachment.will_resume():
                     if self._checkpointer is not None:
@@ -97,6 +103,10 @@ class TitanAdapter:
     def _should_continue(self, original: Callable[[], bool]) -> bool:
         lifecycle = self._lifecycle or self._open()
         try:
+            if self._step_done:
+                step = lifecycle.run.own_step + 2  # the current one is not counted yet
+                following = next_steps.of_torchtitan(self._trainer, self._checkpointer, step)
+                trainer_work.prepare_for(lifecycle, following)
             self._end_step(lifecycle)
             if not original():
                 self._finish(paused=not lifecycle.run.finished)
@@ -120,6 +130,17 @@ class TitanAdapter:
         self._step_done = True
         self._after_update.enter_context(lifecycle.in_phase(Phase.DECLARED))
         return result
+
+    def _save(self, original: Callable[..., bool], /, *arguments: Any, **named: Any) -> bool:
+        """torchtitan calls it in every step, and it returns whether a checkpoint was due."""
+        saved = original(*arguments, **named)
+        if saved and self._lifecycle is not None:
+            trainer_work.follow_save(self._lifecycle)
+        return saved
+
+    def _validate(self, original: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        call = partial(original, *arguments, **named)
+        return trainer_work.evaluate(self._lifecycle, call) if self._lifecycle else call()
 
     def _skip(self, batches: Iterator[Any], step: int) -> None:
         """Discard a step's batches.  The schedule goes on, since it is a function of the step."""

@@ -4,6 +4,7 @@ The trainer names and rotates its checkpoints by what it finds on disk, so a res
 the files back together with the state.  Every change has a number, and the saved state has that of
 the newest one.  Rank 0 writes each change to a journal before the trainer makes it, and keeps hard
 links to what it replaces or deletes, for as long as the newest snapshot or checkpoint needs them.
+A complete checkpoint that is undone is moved aside, since it may be all that is left of its steps.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ _Call = Callable[..., Any]
 _Stamp = frozenset[int] | None  # the modification times of a path's files; None: it doesn't exist
 _FOLDER = "trainer_files"  # in the checkpoint directory, which all hosts share
 _NEARBY = "_ftrain_replaced"  # on another file system; Trainer uploads no name that begins with _
+_LAST_FILE = "trainer_state.json"  # that Trainer writes to a checkpoint
 
 
 class _Change(msgspec.Struct):
@@ -49,6 +51,7 @@ class _Content(msgspec.Struct):
     launch: str = ""
     forgotten: int = 0  # the changes up to this number can't be undone
     changes: list[_Change] = msgspec.field(default_factory=list)
+    aside: dict[str, int] = msgspec.field(default_factory=dict)  # the step of each such checkpoint
 
 
 class Journal:
@@ -61,6 +64,7 @@ class Journal:
         except (OSError, msgspec.DecodeError):
             self._content = _Content()
         self.written_by = self._content.launch
+        self.moved: dict[str, str] = {}  # where undo() has put each complete checkpoint
         for change in self._content.changes:  # the run directory may be moved or copied
             if change.backup and Path(change.backup).parent.name != _NEARBY:
                 change.backup = str(folder / Path(change.backup).name)
@@ -117,15 +121,45 @@ class Journal:
             if not (is_ours and any(map(Path(path).is_relative_to, map(_absolute, folders)))):
                 continue
             if first.before is None:
-                _remove(path)
+                self._take_away(last, first.before)
             elif first.backup and _stamp(first.backup) == first.before:
-                _remove(path)
+                if not self._take_away(last, first.before):
+                    continue
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 shutil.move(first.backup, path)
             elif now is None:
                 missing.append(path)
+        if self.moved:
+            self._drop_aside_before(min(one.step for one in later))
         self._forget(later)
         return missing
+
+    def _take_away(self, change: _Change, before: _Stamp) -> bool:
+        """Move aside what was written since ``before``; returns whether the path is free now."""
+        if not _is_new_checkpoint(change, before):
+            _remove(change.path)
+            return True
+        parent, _, name = change.path.rpartition("/")
+        name = f"undone-{change.number}-{name}"
+        targets = [f"{parent}/{_NEARBY}/{name}"]
+        if "://" not in parent:
+            targets.insert(0, str(self._file.parent / name))
+        for target in targets:
+            with suppress(OSError):  # a rename can't cross file systems
+                _rename(change.path, target)
+                self.moved[change.path] = target
+                self._content.aside[target] = change.step
+                return True
+        return False
+
+    def _drop_aside_before(self, step: int) -> None:
+        """Delete what earlier restores have moved aside, if the run has passed it since."""
+        aside = self._content.aside
+        for path in [path for path, its_step in aside.items() if its_step < step]:
+            del aside[path]
+            is_own = Path(path).parent == self._file.parent  # the run directory may be a copy
+            if is_own or Path(path).parent.name == _NEARBY:
+                _remove(path)
 
     def clear(self, number: int) -> None:
         """Accept the files as they are, and continue after change ``number``."""
@@ -214,8 +248,8 @@ class TrainerFiles:
             rotates = self._open is not None and trainer.args.save_total_limit
             paths = {*map(str, folder.glob("checkpoint-*") if rotates else ()), str(target)}
             paths.add(str(folder / "last-checkpoint"))  # ms-swift's link to the target
-            # Other ranks may have created it already.  This file is written last.
-            new = set() if (target / "trainer_state.json").exists() else {str(target)}
+            # Other ranks may have created it already.
+            new = set() if (target / _LAST_FILE).exists() else {str(target)}
             with self._changing(sorted(paths - new), new=new):
                 return call(*arguments, **named)
 
@@ -246,6 +280,12 @@ class TrainerFiles:
                     f"the trainer deleted {', '.join(missing)} after step {lifecycle.run.step}, "
                     "and there is no copy. If the repeated steps have other results, the "
                     "trainer's best checkpoint may be missing at the end"
+                )
+            for path, target in journal.moved.items():
+                lifecycle.warn(
+                    f"the trainer wrote {path} after step {lifecycle.run.step}, where the run "
+                    f"continues, so it was moved to {target}. To continue from it instead, pass it "
+                    "to the trainer and launch with a new --run-dir"
                 )
 
     def finish(self) -> None:
@@ -294,6 +334,26 @@ def _stamp(path: str) -> _Stamp:
         with suppress(FileNotFoundError):  # another rank's temporary file
             times.add(os.lstat(file).st_mtime_ns)
     return frozenset(times)
+
+
+def _is_new_checkpoint(change: _Change, before: _Stamp) -> bool:
+    """Whether the path holds a complete checkpoint that it did not hold ``before``."""
+    now = _stamp(change.path)
+    if not now or now <= (before or frozenset()) or os.path.islink(change.path):
+        return False
+    if os.path.isdir(change.path) and not change.done:  # a single file is written atomically
+        return os.path.exists(os.path.join(change.path, _LAST_FILE))
+    return True
+
+
+def _rename(path: str, target: str) -> None:
+    _remove(target)
+    if "://" in path:
+        _remote(target).makedirs(os.path.dirname(target), exist_ok=True)
+        _remote(path).mv(path, target, recursive=True)
+    else:
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        os.rename(path, target)
 
 
 def _remove(path: str) -> None:

@@ -346,6 +346,7 @@ class ImageSealed:
     request: int
     version: VersionId
     slot: int
+    parity_wanted: int = -1  # this step or a later one needs parity, whatever the interval
 
 
 @dataclass(frozen=True, slots=True)

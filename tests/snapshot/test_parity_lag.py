@@ -141,3 +141,19 @@ def test_a_lean_rank_gets_parity_for_a_snapshot_that_the_schedule_had_left_out(t
             until(lambda: client.wait_for_parity(15, 0.2) == 1)
             until(lambda: client.wish(Wish(1, 10, 0, from_step=20)))
             assert client.wait_for_parity(15, 60) is None
+
+
+def test_a_snapshot_that_asks_for_parity_gets_it_within_the_interval(tmp_path):
+    with ParityNodes(tmp_path, 2) as world:
+        world.join()
+        world.protect(1)
+        with polling(world.ranks[1].client) as client:
+            until(lambda: world.ranks[0].client.wish(Wish(1, 10, 100, from_step=5)))
+            until(lambda: client.schedule_status.schedule is not None)
+            for rank in world.ranks.values():
+                rank.client.parity_wanted = 20
+            for step, protected in ((15, 1), (20, 20), (25, 20)):
+                world.capture(step)
+                world.managers[0].newest_committed(world.version(step))
+                assert client.wait_for_parity(protected, 60) is None
+                assert client.wait_for_parity(step, 0.3) == (protected if protected < step else None)

@@ -10,6 +10,7 @@ import importlib
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.megatron.layout import unsupported
 from ftrain.runtime.integrations.pauses import small_parts
@@ -83,8 +85,8 @@ class PretrainAdapter:
             patches.wrap(megatron, "setup_model_and_optimizer", self._set_up)
             patches.wrap(megatron, "train", self._train)
             patches.wrap(megatron, "train_step", self._train_step)
-            patches.wrap(megatron, "evaluate_and_print_results", self._if_finite)
-            patches.wrap(megatron, "save_checkpoint_and_time", self._if_finite)
+            patches.wrap(megatron, "evaluate_and_print_results", self._evaluate)
+            patches.wrap(megatron, "save_checkpoint_and_time", self._save)
             patches.wrap(megatron, "checkpoint_and_decide_exit", self._end_iteration)
             try:
                 return pretrain(*call.args, **call.kwargs)
@@ -210,14 +212,20 @@ class PretrainAdapter:
         text = f"Megatron's result validation has rejected step {step}{why}"
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=call is not None)
 
-    def _if_finite(self, original: _Call, *arguments: Any, **named: Any) -> Any:
+    def _evaluate(self, original: _Call, *arguments: Any, **named: Any) -> Any:
         self._lifecycle.check_state()
-        return original(*arguments, **named)
+        return trainer_work.evaluate(self._lifecycle, partial(original, *arguments, **named))
+
+    def _save(self, original: _Call, *arguments: Any, **named: Any) -> Any:
+        self._lifecycle.check_state()
+        return trainer_work.save(self._lifecycle, partial(original, *arguments, **named))
 
     def _end_iteration(self, original: _Call, *arguments: Any, **named: Any) -> bool:
         """Whether Megatron is to exit."""
         exits, lifecycle = original(*arguments, **named), self._lifecycle
         self._after_update.close()  # hangs are detected again
+        iteration = self._megatron.get_train_state().iteration + 1
+        trainer_work.prepare_for(lifecycle, next_steps.of_megatron(self._config, iteration))
         lifecycle.end_step()
         if exits:
             return True

@@ -69,7 +69,7 @@ class Backend(Protocol):
         self, state: TrainingState, progress: RestoreProgress | None = None
     ) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
-    def request_snapshot(self) -> None: ...
+    def request_snapshot(self, *, parity: bool = False) -> None: ...
     def is_due(self, step: int) -> bool: ...
     def capture(
         self,
@@ -140,6 +140,7 @@ class SnapshotBackend:
         self._decided = -1, False  # the step and the answer of is_due(), until capture()
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
         self._finite: FiniteCheck | None = None
+        self._wants_parity = False  # for the next snapshot
         self._written_step, self._write_failed = -1, False  # by write_file()
         try:
             self._client = SnapshotClient(
@@ -297,9 +298,13 @@ class SnapshotBackend:
         """Training starts or resumes at boundary ``step``."""
         self.pacer.start_at(step)
 
-    def request_snapshot(self) -> None:
-        """On all ranks: the next boundary after an update is due, whatever the schedule says."""
+    def request_snapshot(self, *, parity: bool = False) -> None:
+        """On all ranks: the next boundary after an update is due, whatever the schedule says.
+
+        ``parity``: so is its parity, and in lean mode the snapshot waits for a free slot.
+        """
         self.pacer.requested = True
+        self._wants_parity |= parity
 
     def is_due(self, step: int) -> bool:
         """Whether :meth:`capture` would take boundary ``step``.  If not, it need not be called."""
@@ -336,6 +341,11 @@ class SnapshotBackend:
             return False
         self._newest = tensors
         wait_s = _LAST_S_MAX if last and step != self._written_step else None
+        if self._wants_parity:
+            self._wants_parity = False
+            self._client.parity_wanted = step
+            if self._client.lean:
+                wait_s = _LAST_S_MAX
         version = VersionId(self.epoch, step)
         self.snapshots += 1
         self.quiet = self._was_idle = False

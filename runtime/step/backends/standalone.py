@@ -436,7 +436,7 @@ class StandaloneBackend:
         """Training starts or resumes at boundary ``step``."""
         self._previous = step
 
-    def request_snapshot(self) -> None:
+    def request_snapshot(self, *, parity: bool = False) -> None:
         """Do nothing: there are no snapshots, and a checkpoint would pause training."""
 
     def is_due(self, step: int) -> bool:
