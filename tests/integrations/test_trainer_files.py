@@ -106,6 +106,50 @@ def test_a_kill_inside_a_change(out):
         assert old.stat().st_mtime == 1  # Trainer rotates by it
 
 
+def test_complete_checkpoints_are_moved_aside_until_the_run_has_passed_them(out):
+    def undo(number):
+        (restored := journal()).undo(number, ["out"])
+        return {Path(path).name: Path(to).read_text() for path, to in restored.moved.items()}
+
+    def aside():
+        return sorted(one.read_text() for one in Path("run").glob("undone-*"))
+
+    rotate(out, range(1, 7), [2])
+    assert undo(2) == {"6": "6"}
+    rotate(out, range(3, 5), [2])
+    assert undo(2) == {"4": "4"}
+    assert aside() == ["4", "6"]
+    rotate(out, range(3, 6), [2, 5])
+    rotate(out, range(6, 9), [5])
+    assert undo(5) == {"8": "8"}
+    assert aside() == ["6", "8"]
+    assert files(out) == {"5": "5"}
+
+
+@pytest.mark.parametrize("last_file", ["weights", "trainer_state.json"])
+def test_a_kill_after_a_checkpoints_last_file_leaves_it_complete(out, last_file):
+    with journal().changing(1, 1, [1], new=[str(new := out / "checkpoint-2")]):
+        new.mkdir()
+        write(new / last_file, 2)
+        (restored := journal()).undo(0, ["out"])
+    assert not os.listdir(out)
+    expected = [] if last_file == "weights" else [{last_file: "2"}]
+    assert [files(Path(path)) for path in restored.moved.values()] == expected
+
+
+def test_a_checkpoint_on_another_file_system_is_moved_into_a_folder_beside_it(out, monkeypatch):
+    def rename(source, target, rename=os.rename):
+        if not Path(target).is_relative_to(out):
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", rename)
+    rotate(out, range(1, 5), [2])
+    journal().undo(2, ["out"])
+    assert files(out) == {"2": "2", "_ftrain_replaced": False}
+    assert files(out / "_ftrain_replaced") == {"undone-4-4": "4"}
+
+
 @pytest.mark.parametrize("copy", [True, False])
 def test_a_file_that_is_overwritten_in_place(out, copy):
     write(best := out / "best", 1)

@@ -132,7 +132,8 @@ def train(folder, attach, **saving):
 
 def fit_to_url(folder, attach, **saving):
     found, files = fit(folder, attach, f"memory://{folder}", **saving), fsspec.filesystem("memory")
-    return found | {"best": None, "names": sorted(map(os.path.basename, files.find(f"/{folder}")))}
+    paths = files.find(f"/{folder}", maxdepth=1)
+    return found | {"best": None, "names": sorted(map(os.path.basename, paths))}
 
 
 def compare(run, *others, stop=False, **saving):
@@ -159,7 +160,8 @@ def compare(run, *others, stop=False, **saving):
     stops = False
     found = run(resumed, attach, **saving)
     assert found == expected, (saving, found, expected)
-    assert os.listdir(run_dir / "checkpoints/trainer_files") == ["journal.json"]
+    kept = os.listdir(run_dir / "checkpoints/trainer_files")
+    assert [name for name in kept if not name.startswith("undone-")] == ["journal.json"]
     return found
 
 
