@@ -10,9 +10,9 @@ _EXITS = frozenset({"exit", "quit", "SystemExit"})
 
 def may_exit(owners: Collection[object], hooks: Iterable[str]) -> bool:
     """Whether one of these methods names an exit in its own code."""
-    methods = [getattr(owner, hook, None) for hook in hooks for owner in owners]
-    codes = [method.__code__ for method in methods if hasattr(method, "__code__")]
-    return any(_EXITS.intersection(code.co_names) for code in codes)
+    methods = (getattr(owner, hook, None) for hook in hooks for owner in owners)
+    codes = (getattr(method, "__code__", None) for method in methods)
+    return any(_EXITS.intersection(code.co_names) for code in codes if code is not None)
 
 
 @contextmanager

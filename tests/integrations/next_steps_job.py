@@ -88,7 +88,8 @@ def fit(accumulation, saving, **settings):
     record = Record()
 
     class Saves(ModelCheckpoint):
-        def _save_checkpoint(self, *_):
+        def _save_checkpoint(self, trainer, path):
+            self._last_global_step_saved = trainer.global_step
             record.saved()
 
     class Watch(lightning.Callback):
