@@ -140,7 +140,7 @@ class Journal:
             _remove(change.path)
             return True
         parent, _, name = change.path.rpartition("/")
-        name = f"undone-{change.number}-{name}"
+        name = f"{change.number}-{name}.undone"  # a search for *.ckpt must not find it
         targets = [f"{parent}/{_NEARBY}/{name}"]
         if "://" not in parent:
             targets.insert(0, str(self._file.parent / name))

@@ -112,7 +112,7 @@ def test_complete_checkpoints_are_moved_aside_until_the_run_has_passed_them(out)
         return {Path(path).name: Path(to).read_text() for path, to in restored.moved.items()}
 
     def aside():
-        return sorted(one.read_text() for one in Path("run").glob("undone-*"))
+        return sorted(one.read_text() for one in Path("run").glob("*.undone"))
 
     rotate(out, range(1, 7), [2])
     assert undo(2) == {"6": "6"}
@@ -147,7 +147,7 @@ def test_a_checkpoint_on_another_file_system_is_moved_into_a_folder_beside_it(ou
     rotate(out, range(1, 5), [2])
     journal().undo(2, ["out"])
     assert files(out) == {"2": "2", "_ftrain_replaced": False}
-    assert files(out / "_ftrain_replaced") == {"undone-4-4": "4"}
+    assert files(out / "_ftrain_replaced") == {"4-4.undone": "4"}
 
 
 @pytest.mark.parametrize("copy", [True, False])

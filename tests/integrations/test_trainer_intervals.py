@@ -47,7 +47,7 @@ def test_a_stop_in_an_evaluation_and_a_kill_after_a_save(
             assert launch.wait(280) == 0
             (incident,) = launch.events("incident")
             assert incident["restore"]["version"]["step"] == 219
-            (moved,) = (folder / "run/checkpoints/trainer_files").glob("undone-*220*")
+            (moved,) = (folder / "run/checkpoints/trainer_files").glob("*220*.undone")
             assert f"was moved to {moved}" in launch.shown
     assert _results(folder) == expected
 

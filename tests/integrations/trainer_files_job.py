@@ -161,7 +161,7 @@ def compare(run, *others, stop=False, **saving):
     found = run(resumed, attach, **saving)
     assert found == expected, (saving, found, expected)
     kept = os.listdir(run_dir / "checkpoints/trainer_files")
-    assert [name for name in kept if not name.startswith("undone-")] == ["journal.json"]
+    assert [name for name in kept if not name.endswith(".undone")] == ["journal.json"]
     return found
 
 
