@@ -77,14 +77,3 @@ def of_torchtitan(trainer: Any, checkpointer: Any, step: int) -> NextStep:
         evaluates=validator is not None and validator.should_validate(step),
         saves=should_save is not None and should_save(step, is_last),
     )
-
-
-def of_megatron(config: Any, iteration: int) -> NextStep:
-    """As Megatron will decide after the update of ``iteration``, which counts from 1."""
-
-    def is_due(every: int | None) -> bool:
-        return crossed(every or 0, iteration - 1, iteration)
-
-    saving = config.checkpoint
-    saves = is_due(saving.save_interval) or is_due(saving.non_persistent_save_interval)
-    return NextStep(is_due(config.validation.eval_interval), saves and bool(saving.save))

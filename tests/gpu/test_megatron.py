@@ -172,7 +172,7 @@ def test_experts_in_an_interleaved_pipeline_end_as_under_torchrun(experts):
 @pytest.mark.gpus(4)
 def test_a_stop_writes_megatrons_checkpoint_if_its_signal_handler_is_on(experts):
     folder, _, first, _ = experts
-    stopped = first.events("published")[0]["version"]["step"]
+    stopped = first.events("published")[-1]["version"]["step"]
     assert 8 < stopped < 12
     assert own(folder, stopped)
 

@@ -150,7 +150,7 @@ def test_fsdp_with_tensor_and_expert_parallelism_ends_as_under_torchrun(tmp_path
 @pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchrun(tmp_path):
-    """At the kill, torchtitan's newest checkpoint is newer than ftrain's snapshot."""
+    """The kill follows torchtitan's checkpoint, which falls between two scheduled snapshots."""
     printed = torchrun(tmp_path / "plain", "pipeline", 2)
     prepare(tmp_path)
     start = own_checkpoint(tmp_path / "plain", OWN_CHECKPOINT)

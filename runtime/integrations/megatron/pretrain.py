@@ -24,12 +24,13 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.integrations import next_steps, trainer_work
+from ftrain.runtime.integrations import trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.megatron.layout import unsupported
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.session import driven
 from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.snapshot.protocol.schedule import crossed
 
 _Call = Callable[..., Any]
 
@@ -225,7 +226,7 @@ class PretrainAdapter:
         exits, lifecycle = original(*arguments, **named), self._lifecycle
         self._after_update.close()  # hangs are detected again
         iteration = self._megatron.get_train_state().iteration + 1
-        trainer_work.prepare_for(lifecycle, next_steps.of_megatron(self._config, iteration))
+        trainer_work.prepare_for(lifecycle, _next_step(self._config, iteration))
         lifecycle.end_step()
         if exits:
             return True
@@ -264,6 +265,18 @@ class PretrainAdapter:
                 context.checkpointing_context,
                 callback_manager=self._callbacks,
             )
+
+
+def _next_step(config: Any, iteration: int) -> trainer_work.NextStep:
+    """As Megatron will decide after the update of ``iteration``, which counts from 1."""
+
+    def is_due(every: int | None) -> bool:
+        return crossed(every or 0, iteration - 1, iteration)
+
+    saving = config.checkpoint
+    saves = is_due(saving.save_interval) or is_due(saving.non_persistent_save_interval)
+    evaluates = is_due(config.validation.eval_interval)
+    return trainer_work.NextStep(evaluates, saves and bool(saving.save))
 
 
 class _LoopState:
