@@ -13,6 +13,7 @@ import torch
 from framework_job import OPTIONS, RANK, WITH_FTRAIN, report
 
 import ftrain
+from ftrain.checkpoint.storage.durable import DurableStore
 
 BY_STEPS = OPTIONS["by"] == "steps"
 EVERY, SAVE_EVERY = 170, 220  # steps
@@ -20,9 +21,15 @@ torch.manual_seed(0)
 ROWS = torch.randn(1200, 8)
 
 
+def has_checkpoint(step):
+    return any(one.version.step >= step for one in DurableStore("run/checkpoints").versions())
+
+
 def at(place, step):
     """Returns whether to stop."""
     where, when, action = OPTIONS.get("event", ("", 0, ""))
+    if (action, place) == ("kill", "step end") and step > when and not has_checkpoint(when):
+        time.sleep(0.1)  # the run must not end before a busy machine has written it
     if (where, when) != (place, step) or Path("killed").exists():
         return False
     if action == "wait":

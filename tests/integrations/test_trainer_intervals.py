@@ -49,6 +49,7 @@ def test_a_stop_in_an_evaluation_and_a_kill_after_a_save(
             assert incident["restore"]["version"]["step"] == 219
             (moved,) = (folder / "run/checkpoints/trainer_files").glob("*220*.undone")
             assert f"was moved to {moved}" in launch.shown
+            assert 220 <= launch.events("published")[0]["version"]["step"] < 440
     assert _results(folder) == expected
 
 
