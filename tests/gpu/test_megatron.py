@@ -20,6 +20,7 @@ from torch.distributed.checkpoint import FileSystemReader, TensorStorageMetadata
 from ftrain.checkpoint.catalogue import catalogue
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli.commands import main
+from ftrain.launch.reporting.status import read_status
 
 pytestmark = [
     pytest.mark.timeout(900),
@@ -95,9 +96,9 @@ def waiting(launch, step, rank):
     return int(until(launch, lambda: path.exists() and path.read_text()))
 
 
-def has_parity(launch, node, step):
-    found = (event["data"] for event in launch.events("parity"))
-    return any(one["node"] == node and one["version"]["step"] == step for one in found)
+def has_parity(launch, step):
+    nodes = read_status(launch.run_dir).nodes
+    return {rank.parity_step for node in nodes for rank in node.ranks} == {step}
 
 
 def own(folder, step):
@@ -134,20 +135,20 @@ def experts(tmp_path_factory):
     is killed, then a node, and then the job is stopped and launched again."""
     folder = tmp_path_factory.mktemp("experts")
     printed = torchrun(folder / "plain", 4, PRETRAIN, *GPT, *EXPERTS)
-    for step in (8, 9):
-        (folder / f"wait-{step}").touch()
+    (folder / "wait-10").touch()
     nodes = "--local-nodes=2", "--nproc-per-node=2"
     kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:1}]"
-    with attached(folder, EXPERTS, *nodes, kill, "launch.stop_grace_s=120") as first:
-        agent = [waiting(first, 8, rank) for rank in range(4)][-1]
-        until(first, lambda: has_parity(first, node=0, step=6))
+    saving = "launch.stop_grace_s=120", "checkpoint.every_steps=100"  # none with Megatron's
+    with attached(folder, EXPERTS, *nodes, kill, *saving) as first:
+        agent = [waiting(first, 10, rank) for rank in range(4)][-1]
+        until(first, lambda: has_parity(first, step=9))
+        (folder / "wait-10-0").unlink()
         os.kill(agent, signal.SIGKILL)
         until(first, lambda: len(first.events("formation")) == 3)
-        (folder / "wait-8").unlink()
-        waiting(first, 9, 0)
+        waiting(first, 10, 0)
         first.popen.terminate()
         until(first, lambda: "stopping" in first.shown)
-        (folder / "wait-9").unlink()
+        (folder / "wait-10").unlink()
         finish(first, 75)
     with attached(folder, EXPERTS, *nodes, settings=()) as second:
         finish(second)
@@ -172,7 +173,7 @@ def test_experts_in_an_interleaved_pipeline_end_as_under_torchrun(experts):
 @pytest.mark.gpus(4)
 def test_a_stop_writes_megatrons_checkpoint_if_its_signal_handler_is_on(experts):
     folder, _, first, _ = experts
-    stopped = first.events("published")[-1]["version"]["step"]
+    stopped = first.events("published")[0]["version"]["step"]
     assert 8 < stopped < 12
     assert own(folder, stopped)
 
