@@ -69,6 +69,14 @@ def stop_requested() -> bool:
     return step_counter.stop_requested()
 
 
+def save_last_step(error: SystemExit | None) -> None:
+    """The script has ended with code 0, by ``error`` or at its last line: save where it stands."""
+    if is_loaded():
+        from ftrain.runtime.session import script_ended
+
+        script_ended(error)
+
+
 def after_success() -> None:
     """The script has ended with code 0, which may be its reaction to a stop signal."""
     STOPS.after_script()

@@ -7,7 +7,8 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from types import CodeType
 from typing import Any, NoReturn, Self
 
 import torch
@@ -22,7 +23,7 @@ from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.base.config.installation import require_hydra
-from ftrain.runtime.base.failures import left_by_break, recorded
+from ftrain.runtime.base.failures import recorded
 from ftrain.runtime.base.patching.catalog import check
 from ftrain.runtime.base.patching.switches import disable, is_on
 from ftrain.runtime.base.process_group import peer_failed
@@ -48,10 +49,13 @@ from ftrain.runtime.step.batch import Batch
 from ftrain.runtime.step.epochs import EpochLoop
 from ftrain.runtime.step.generation import note, unsaved
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.loop_end import LoopEnd, passes_through
+from ftrain.runtime.step.shared_steps import SharedSteps
 
 __all__ = ["Session", "linger", "unsaved"]
 
 _current: weakref.ref[StepLifecycle] | None = None
+_session: weakref.ref[Session] | None = None
 _directories: set[str] = set()  # checkpoint directories of this process's Sessions
 
 
@@ -136,7 +140,7 @@ class Session:
         start_updates: int | None = None,
         **objects: Any,
     ) -> None:
-        global _current
+        global _current, _session
         if callable(getattr(config, "state_dict", None)):
             objects["config"], config = config, None
         environment = environment_with(config)
@@ -179,7 +183,9 @@ class Session:
         self._iterating = False  # steps() is running
         self._epochs: EpochLoop | None = None  # while epochs() is running
         self._at_end_step: object = None  # _fingerprint() then
-        _current = weakref.ref(self._lifecycle)
+        self._end = LoopEnd(self._lifecycle)
+        self._own_loop: CodeType | None = None  # the function that calls begin_step()
+        _current, _session = weakref.ref(self._lifecycle), weakref.ref(self)
         mark_session()
         _directories.add(directory)
         _note_start(environment, self._run)
@@ -189,9 +195,13 @@ class Session:
     def steps(self) -> Iterator[tuple[int, Any]]:
         """Yield ``(step, batch)`` until ``total_steps``; inside :meth:`epochs`, to the epoch's end.
 
-        A step ends when the loop asks for the next one, so the step in which it breaks is not
-        saved.  On a stop request the state is saved and SystemExit is raised.
+        A loop that is left by ``break``, ``return`` or ``sys.exit(0)`` is saved there, and its last
+        step counts if it had its update.  On a stop request the state is saved and SystemExit is
+        raised.
         """
+        return SharedSteps(self._steps(), self._left_shared_steps)
+
+    def _steps(self) -> Generator[tuple[int, Any], None, None]:
         lifecycle = self._lifecycle
         if self._iterating:
             raise SessionError("session.steps() is already being iterated: use one loop")
@@ -203,17 +213,18 @@ class Session:
             may_end_late=lambda: exits.before_update or self._data_may_end(),
         )
         try:
+            if self._end.ends_at_once(exits):
+                return
             with lifecycle.rollback.loop(in_epoch=self._epochs is not None):
                 while not lifecycle.closed and self._next_step():
                     yield self.step, self.batch
                     while self._batches is not None and self._batches.next_pass():
                         yield self.step, self.batch
-                    if not lifecycle.closed:
+                    if not lifecycle.closed and lifecycle.stage is Stage.IN_STEP:
                         lifecycle.end_step()
         except GeneratorExit:  # a break, or an exception in the body
+            self._end.steps_left(in_epoch=self._epochs is not None)
             if self._epochs is None and not sys.is_finalizing():  # then threads no longer run
-                if left_by_break():
-                    lifecycle.break_off()
                 lifecycle.leave()
             raise
         finally:
@@ -238,7 +249,7 @@ class Session:
             raise SessionError("session.epochs() needs a number of epochs, or total_steps")
         if count is not None and (not hasattr(count, "__index__") or count < 0):
             raise SessionError(f"session.epochs({count!r}): give a whole number, 0 or more")
-        self._epochs = EpochLoop(self._lifecycle, count)
+        self._epochs = EpochLoop(self._lifecycle, count, self._end)
         try:
             for epoch in self._epochs:
                 self._at_end_step = None
@@ -257,9 +268,12 @@ class Session:
         complete, or if the run has :attr:`stopped`.
         """
         self._check_manual_call("begin_step")
+        self._own_loop = self._own_loop or sys._getframe(1).f_code
         if self._batches is not None and self._batches.resume():
             return True
         self._check_no_open_step("begin_step")
+        if self._end.ends_at_once(None):
+            return False
         before, self._at_end_step = self._at_end_step, None
         restored = self._lifecycle.stage is Stage.NEW
         if before is not None and not restored and before != self._fingerprint():
@@ -289,8 +303,8 @@ class Session:
     def close(self) -> None:
         """Save the last completed step and remove the hooks; every rank has to call it.
 
-        Inside a step, or while an exception is being handled, no new snapshot is taken.  Further
-        calls do nothing.
+        A step that is still open counts if it had its update.  While an exception other than
+        ``sys.exit(0)`` is being handled, no new snapshot is taken.  Further calls do nothing.
         """
         self._close(sys.exception())
 
@@ -317,10 +331,15 @@ class Session:
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Declare work that may take long ("evaluate"), so that it is not taken for a hang.  A long
-        idle wait that blocks other ranks needs :func:`allow_idle`."""
-        self._lifecycle.generation.records.note(f"phase {name} begins")
-        with self._lifecycle.in_phase(Phase.DECLARED):
+        """Declare work that may take long ("evaluate"), so that it is not taken for a hang, and
+        gets a snapshot before it where that can be foreseen.  A long idle wait that blocks other
+        ranks needs :func:`allow_idle`."""
+        lifecycle, work = self._lifecycle, self._run.long_work
+        lifecycle.generation.records.note(f"phase {name} begins")
+        if lifecycle.stage is Stage.BETWEEN_STEPS and not work.is_short(str(name)):
+            lifecycle.keep_update()
+            lifecycle.generation.backend.drain()
+        with lifecycle.in_phase(Phase.DECLARED), work.doing(str(name), self._run.step):
             yield
 
     def on_membership_change(self, callback: Callable[[], None]) -> None:
@@ -456,11 +475,19 @@ class Session:
 
     def _begin_step(self) -> bool:
         if self._epochs is not None:
-            return self._epochs.begin_step(self._draw_in_epoch)
-        if self._lifecycle.begin_step(self._draw):
-            return True
-        self._lifecycle.finish()
-        return False
+            began = self._epochs.begin_step(self._draw_in_epoch)
+        elif not (began := self._lifecycle.begin_step(self._draw)):
+            self._lifecycle.finish()
+        if began:
+            self._end.step_began()
+        return began
+
+    def _left_shared_steps(self) -> None:
+        """A ``for`` loop over the steps was left, and another one may still continue them."""
+        if self._iterating:
+            self._end.steps_left(in_epoch=self._epochs is not None, shared=True)
+            if self._epochs is None and self._lifecycle.stage is Stage.BETWEEN_STEPS:
+                self._lifecycle.set_phase(Phase.FINISHED)  # what follows is no hang
 
     def _draw(self) -> Any:
         if self._run.has_limit:
@@ -479,8 +506,10 @@ class Session:
         try:
             # Saving may be a collective, which the other ranks won't join after an error here.
             if error is None or (isinstance(error, SystemExit) and not error.code):
-                if lifecycle.stage is Stage.IN_STEP and lifecycle.stepped:
-                    lifecycle.warn(f"step {self.step} is not saved: end_step() was not called")
+                in_loop = self._iterating or self._own_loop is not None
+                self._end.script_done(error, in_loop=in_loop and lifecycle.stage is Stage.IN_STEP)
+                if lifecycle.updated:
+                    lifecycle.warn(f"step {self.step} is not saved, because it has not ended")
                 if self._run.finished:  # a restart after the last step never enters the loop
                     lifecycle.start()
                 lifecycle.finish(complete=self._run.finished)
@@ -672,6 +701,16 @@ def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:
     return -1 if update is None else lifecycle.run.step, update
 
 
+def script_ended(error: SystemExit | None) -> None:
+    """The script has ended with code 0, maybe without closing its Session: save its last step."""
+    session = _session() if _session is not None else None
+    if session is None:
+        return
+    own_loop = session._own_loop and (session._own_loop, -1)
+    if session._end.script_done(error, in_loop=passes_through(error, own_loop)):
+        session._lifecycle.leave()
+
+
 def was_created() -> bool:
     """Whether this process has created a Session."""
     return _current is not None
@@ -679,8 +718,8 @@ def was_created() -> bool:
 
 def forget_session() -> None:
     """Forget all Sessions, because the script is about to run again in this process."""
-    global _current
-    _current = None
+    global _current, _session
+    _current = _session = None
     _directories.clear()
     PROGRAM.forget()
     mark_session(exists=False)

@@ -408,6 +408,7 @@ class NodeReport:
     warm_failure: str = ""  # why the ranks of `epoch`, some of them warm ones, have to start anew
     transfers: tuple[Transfer, ...] = ()  # the long ones that are under way
     counted_step_s: float = 0.0  # the mean time of the steps in `counted_step`
+    kept_min: int = -1  # the lowest of the boundaries behind `kept_max`; -1: not known
 
     @property
     def needs_reset(self) -> str:

@@ -559,6 +559,7 @@ class RankRunner:
             self._snapshots.committed,
             progress.loss,
             progress.step_s,
+            kept_min=progress.kept_min,
         )
         if progress.total_steps != self._total_steps:
             self._total_steps = progress.total_steps

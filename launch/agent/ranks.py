@@ -121,6 +121,7 @@ class Progress:
     save_step: int  # boundary of the newest session.save() of all ranks, plus one
     resumed: bool = False  # all have the state of the restore plan
     keep: VersionId | None = None  # the next trainer waits for a checkpoint of this snapshot
+    kept_min: int = -1  # the lowest of the boundaries behind `kept_max`
 
 
 class PageStore:
@@ -336,6 +337,7 @@ class RankGroup:
             step=min(steps),
             step_max=max(steps),
             kept_max=max(page[Word.KEPT_STEP] for page in pages),
+            kept_min=min(page[Word.KEPT_STEP] for page in pages),
             loss=pages[0].loss,
             step_s=median_ns / _SECOND_NS,
             total_steps=pages[0][Word.TOTAL_STEPS],

@@ -154,7 +154,7 @@ def _run_guarded(program: Program, link: AgentLink) -> int:
                 if not _write_record(link.error_file, head, "exception", usage, restarts=restarts):
                     sys.stderr.write(usage)
             _linger(cause)
-        return code or _saved(link.error_file)
+        return code or _saved(link.error_file, ended)
     except BaseException as error:  # the root of the process: nothing may get past it
         cause = _cause(error)
         describe(error, link.error_file, cause)  # first: NCCL's watchdog may abort at any moment
@@ -177,8 +177,10 @@ def _cause(error: BaseException) -> BaseException:
     return entry.numerics_error(raised=True) or error
 
 
-def _saved(error_file: str) -> int:
+def _saved(error_file: str, ended: SystemExit | None = None) -> int:
     """The exit code of a script that ended well: not 0 if its end is lost."""
+    if entry.numerics_error() is None:
+        entry.save_last_step(ended)
     if (error := entry.numerics_error()) is not None:
         describe(error, error_file)
         return 1

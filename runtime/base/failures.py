@@ -50,12 +50,19 @@ def left_by_break() -> bool:
     Python closes it in the same way for an exception, which it can't see.  So this looks at the
     instruction that has dropped it, behind other generators that wrap it.  If in doubt: False.
     """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    if frame is None:
+    if (frame := loop_frame()) is None:
         return False
     return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
+
+
+def loop_frame() -> FrameType | None:
+    """Called for a generator: the frame with the loop over it, behind generators that wrap it."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    return frame
 
 
 def cuda_error(error: BaseException) -> BaseException | None:

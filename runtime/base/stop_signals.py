@@ -55,6 +55,11 @@ class StopSignals:
         with context() if context is not None else nullcontext():
             handler(number, frame)
 
+    @property
+    def signalled(self) -> bool:
+        """Whether a handler of the script has recently run for a stop signal."""
+        return self._handled_s is not None
+
     def step_began(self, grace_s: float) -> None:
         """Forget a signal after ``grace_s`` of further training: it did not mean a stop."""
         if self._handled_s is not None and time.monotonic() - self._handled_s > grace_s:

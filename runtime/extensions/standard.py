@@ -21,6 +21,7 @@ import ftrain.runtime.extensions.replicas.choice
 import ftrain.runtime.extensions.trackers.observer
 import ftrain.runtime.step.observers.budget
 import ftrain.runtime.step.observers.faults
+import ftrain.runtime.step.observers.long_work
 import ftrain.runtime.step.observers.progress
 import ftrain.runtime.step.observers.replica_comparison
 import ftrain.runtime.step.observers.resizing

@@ -78,6 +78,8 @@ class RunState:
         self.user: dict[str, Any] = {}  # session.state
         self.unsaved_optimizer = ""  # describes the first that has trained without being registered
         self.restored_inventory: dict[str, Any] | None = None  # until the restart check takes it
+        self.left: dict[str, Any] | None = None  # how the script leaves its loop at this boundary
+        self.restored_left: dict[str, Any] | None = None  # until the loop begins
         self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
         self.random: dict[str, Any] | None = None
@@ -153,6 +155,10 @@ class RunState:
             small["compiled_shapes"] = shapes
         if self.unsaved_optimizer:
             small["unsaved_optimizer"] = self.unsaved_optimizer
+        if self.left:
+            small["left"] = self.left
+        if work := self.long_work.state():
+            small["long_work"] = work
         if quick:
             return tensors, LateTree.take(small)
         encoded: SmallState
@@ -213,6 +219,8 @@ class RunState:
 
         if not self.dataset.load(small, report):
             self.epoch_random = None
+        self.restored_left = small.get("left")
+        self.long_work.load(small.get("long_work", {}))
         self.restored_spikes = small.get("spikes", {})
         self.restored_overflows = small.get(overflows.STATE_KEY, {})
         self._load_position(small)

@@ -4,30 +4,41 @@ Snapshots are taken after steps only.  A resumed run re-enters the epoch of its 
 no batch of it is left, so the code after the inner loop runs on the state it had the first time.
 The code before the inner loop runs a second time: it gets the random numbers of the first time,
 and what it does to the saved state is undone.
+
+The end of an epoch gets a snapshot, unless the code after it is known to be short and harmless.
 """
 
 from __future__ import annotations
 
-import sys
+import math
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.base.failures import left_by_break
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user_state import remember
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.loop_end import LoopEnd
+
+_BETWEEN_EPOCHS = "ftrain: between epochs"  # as a name of long work
 
 
 class EpochLoop:
     """Yields the epochs that are left of ``count``; None: until ``total_steps``."""
 
-    def __init__(self, lifecycle: StepLifecycle, count: int | None) -> None:
+    def __init__(
+        self, lifecycle: StepLifecycle, count: int | None, end: LoopEnd | None = None
+    ) -> None:
         self._lifecycle = lifecycle
+        self._end = end or LoopEnd(lifecycle)
+        self._has_exits = False
+        self._ended: tuple[int, float, list[int]] | None = None  # step, time and counts of writes
         self._run = lifecycle.run
         self._count = count
         self._first_step = 0  # of the current epoch in this process
@@ -35,6 +46,13 @@ class EpochLoop:
 
     def __iter__(self) -> Iterator[int]:
         lifecycle, run = self._lifecycle, self._run
+        exits = LoopExits()
+        self._has_exits = exits.in_source
+        in_epoch = (
+            run.epoch_random is not None
+        )  # else an exit from the steps was for one epoch only
+        if self._end.ends_at_once(exits if in_epoch else None):
+            return
         lifecycle.start()
         while self._has(run.data.epoch):
             if run.epoch_random is None and run.finished:
@@ -43,12 +61,12 @@ class EpochLoop:
             try:
                 yield run.data.epoch
             except GeneratorExit:
-                if left_by_break() and not (lifecycle.closed or sys.is_finalizing()):
-                    lifecycle.break_off()
+                self._end.epochs_left(self._advance)
                 raise
             if lifecycle.stage is Stage.STOPPED or lifecycle.closed:
                 return
             self._undo_second_run()
+            self._end.epoch_ended()
             if lifecycle.stage is Stage.IN_STEP and lifecycle.stepped:  # break after the update
                 lifecycle.end_step(before_snapshot=self._advance)
             else:
@@ -59,15 +77,35 @@ class EpochLoop:
     def begin_step(self, draw: Callable[[], Any]) -> bool:
         """Begin the next step of the current epoch; False if there is none."""
         self._undo_second_run()
+        if self._ended is not None:
+            self._note_work(*self._ended)
         if self._lifecycle.begin_step(draw):
             return True
         # Code between epochs may write to parameters, for example to validate an EMA copy.
         if not self._has(self._run.data.epoch + 1):
             self._lifecycle.keep_last()
-        elif self._lifecycle.generation.page[Word.KEPT_STEP] > self._first_step:
-            self._lifecycle.keep_update()  # not in epochs shorter than the snapshot interval
+        elif self._needs_snapshot():
+            self._lifecycle.keep_update()
         self._lifecycle.generation.backend.drain()
+        self._ended = self._run.step, time.monotonic(), self._count_writes()
         return False
+
+    def _needs_snapshot(self) -> bool:
+        """Whether the end of this epoch does.  An exit may follow a write, such as of the best
+        weights, and in an epoch that outlasts the snapshot interval one more costs little."""
+        if self._has_exits or not self._run.long_work.is_short(_BETWEEN_EPOCHS):
+            return True
+        return self._lifecycle.generation.page[Word.KEPT_STEP] > self._first_step
+
+    def _note_work(self, step: int, began_s: float, writes: list[int]) -> None:
+        """Code that writes to the state counts as long: a stop after it could not save the step."""
+        self._ended = None
+        seconds = time.monotonic() - began_s if writes == self._count_writes() else math.inf
+        self._run.long_work.done(_BETWEEN_EPOCHS, step, seconds)
+
+    def _count_writes(self) -> list[int]:
+        counters = (one.counter for one in self._run.training.write_witnesses())
+        return [one._version for one in counters if not one.is_inference()]
 
     def _has(self, epoch: int) -> bool:
         return self._count is None or epoch < self._count

@@ -183,7 +183,18 @@ class Generation:
     def request_checkpoint(self, step: int) -> None:
         """Ask for a checkpoint of boundary ``step`` or a later one."""
         self.backend.save()
+        self.backend.request_snapshot()  # a failure may come before the checkpoint's own
         self.page[Word.SAVE_STEP] = step + 1
+
+    def checkpoint_snapshot(self) -> None:
+        """Ask for a checkpoint of the newest snapshot itself, because no other may follow."""
+        page = self.page
+        if (
+            isinstance(self.backend, SnapshotBackend)
+            and page[Word.KEPT_STEP] > page[Word.BEGAN_STEP]
+        ):
+            page[Word.KEEP_EPOCH] = self.backend.epoch
+            page[Word.KEEP_STEP] = page[Word.KEPT_STEP]
 
     # ---- what the agent and the rank tell each other
 

@@ -12,12 +12,14 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Any, TypeVar
 
 import torch
+import torch.distributed as dist
 
 from ftrain._compat import moved_names
 from ftrain.checkpoint.capture.late_tree import SmallState
@@ -247,7 +249,7 @@ class StepLifecycle:
         if not self._generation_open:
             return
         self._generation_open = False
-        self._drop_boundary()
+        self.drop_boundary()
         self.stage, self.batch = Stage.STOPPED, None
         self.strategy.close()
         self.generation.flush()
@@ -575,6 +577,15 @@ class StepLifecycle:
     def request_checkpoint(self) -> None:
         """Have one of the next boundaries written to disk."""
         self.generation.request_checkpoint(self.run.step + (self.stage is not Stage.BETWEEN_STEPS))
+        if self.stage in (Stage.BETWEEN_STEPS, Stage.FINISHED):  # maybe no step follows
+            self.keep_update()
+            self.generation.backend.drain()
+            self.serve_request()
+
+    def serve_request(self) -> None:
+        """No step may follow: if the script has called ``save()``, write the newest snapshot."""
+        if self.generation.page[Word.SAVE_STEP] and not self.has_unsaved_update:
+            self.generation.checkpoint_snapshot()
 
     def keep_last(self) -> None:
         """No step follows: snapshot the newest boundary, if that was skipped and still can be."""
@@ -601,27 +612,76 @@ class StepLifecycle:
         self._boundaries.script_ran()
 
     def break_off(self) -> None:
-        """The script has left its loop with ``break``, and may never close the Session."""
-        if not self._lacks_snapshot:
-            return
-        if self.updated:
-            self.warn(
-                f"the loop was left after the update of step {self.run.step}, so the run is saved "
-                f"at its newest snapshot, step {self.generation.page[Word.KEPT_STEP]}: to save all "
-                "completed steps, break before optimizer.step(), or use total_steps"
-            )
-        else:
-            self.abandon_step()
-            self.keep_update()
+        """The script has left its loop, and may never close the Session: save the newest update.
+
+        Without snapshots in memory that is a collective.
+        """
+        self.abandon_step()
+        if self._boundaries.holds_update and not self._rolled_back(last=True, stopping=True):
+            self._boundaries.drop_substitute()
+            self.keep_last()
             self.generation.backend.drain()
+
+    def set_aside(self) -> Boundaries[Boundary]:
+        """What could be saved if the loop ended here, with an open step that has had its update.
+
+        It changes nothing, and runs no collective: an error may be on its way.
+        """
+        run, aside = self.run, copy.copy(self._boundaries)
+        aside.script_ran()
+        if self.updated and self.in_step_body and self.in_lockstep:
+            run.step += 1
+            try:
+                boundary = self._description_for_later()
+            finally:
+                run.step -= 1
+                run.described = None
+            aside.reached(boundary.step, accumulated=False, updated=True, skipped=False)
+            aside.describe(boundary.step, boundary)
+        return aside
+
+    def _description_for_later(self) -> Boundary:
+        if self._can_describe_quickly():
+            return Boundary.quick(self.run, self.strategy.state(), -1)
+        described = self.run.describe(self.strategy.state())
+        return Boundary.now(self.run.step, *described, -1, self.strategy.connected)
+
+    def take_up(self, aside: Boundaries[Boundary]) -> None:
+        """The loop did end where :meth:`set_aside` was called: count its step, if that has one."""
+        if aside.updated_after(self.run.step):
+            captures, self.captures = self.captures, False  # the live state has moved on
+            self.stage = Stage.IN_STEP
+            try:
+                self.end_step()
+            finally:
+                self.captures = captures
+        self.abandon_step()
+        self._boundaries = aside
+
+    def pass_loop(self) -> None:
+        """The restored run has left this loop already: run the checks of a loop without a step."""
+        self.begin_step(iter(()).__next__)
+        for call in self._on.before_finish:
+            call()
+
+    @property
+    def has_process_group(self) -> bool:
+        """Whether this rank is alone, or has not destroyed the default process group."""
+        return self.run.training.world_size == 1 or dist.is_initialized()
+
+    @property
+    def has_unsaved_update(self) -> bool:
+        """Whether a completed step's update could have a snapshot or checkpoint, and has none."""
+        if not (self._generation_open and self.in_lockstep and self.captures):
+            return False
+        return self._boundaries.updated_after(self.generation.page[Word.KEPT_STEP])
 
     @property
     def _lacks_snapshot(self) -> bool:
         """Whether an update of a completed step is in no snapshot and in no other replica group."""
-        in_memory = self._generation_open and isinstance(self.generation.backend, SnapshotBackend)
-        if not in_memory or self.strategy.connected or not (self.in_lockstep and self.captures):
+        if not self.has_unsaved_update or self.strategy.connected:
             return False
-        return self._boundaries.updated_after(self.generation.page[Word.KEPT_STEP])
+        return isinstance(self.generation.backend, SnapshotBackend)
 
     def _keep_deferred(self) -> None:
         self._keep_pending()
@@ -632,14 +692,15 @@ class StepLifecycle:
     def stop_snapshots(self) -> None:
         """The ranks no longer take the same steps, so no later boundary can be saved."""
         self.in_lockstep = False
-        self._drop_boundary()
+        self.drop_boundary()
 
-    def _drop_boundary(self) -> None:
+    def drop_boundary(self) -> None:
+        """The tensors change, so no boundary so far can be saved."""
         self._boundaries.drop()
         self.run.described = None
 
     def _before_writing(self) -> None:
-        self._drop_boundary()
+        self.drop_boundary()
         self.generation.backend.drain()
 
     def _keep_pending(self) -> None:
@@ -786,7 +847,7 @@ class StepLifecycle:
             return False
         if generation.backend.stop_here(step):
             self.exit_code = generation.backend.stop(step)
-            self._drop_boundary()
+            self.drop_boundary()
             self._stop()
             return False
         if generation.pause_requested and not self.rollback.pending:
@@ -814,6 +875,7 @@ class StepLifecycle:
         for call in self._on.before_finish:
             call()
         self.keep_last()
+        self.serve_request()
         if complete:
             self.generation.backend.drain()
             self.strategy.finish()
@@ -831,7 +893,7 @@ class StepLifecycle:
             return
         self.rollback.leave()
         if self.stage is Stage.IN_STEP:  # the step may have changed anything
-            self._drop_boundary()
+            self.drop_boundary()
             self.abandon_step()
         self.strategy.close()
         self.generation.flush()
@@ -940,7 +1002,7 @@ class StepLifecycle:
             optimizer.zero_grad(set_to_none=True)
             return
         began_ns = self._cpu_ns()
-        self._drop_boundary()
+        self.drop_boundary()
         self.graphed = self.graphed or in_cuda_graph()
         if self.graphed or not self.generation.backend.is_quiet():
             self._wait_for_snapshot()

@@ -252,6 +252,11 @@ class CheckpointCommit:
         margin, every = (failed.margin, failed.every) if failed else (self.margin, 0)
         return max(1, 2 * margin), every
 
+    def give_up_after(self, step: int) -> None:
+        """Drop a round that waits for a snapshot after ``step``, since none will commit."""
+        if self.round is not None and self.round.target.step > step:
+            self.abort()
+
     def abort(self) -> None:
         """Drop the round because the ranks are stopping. An open request stays open."""
         self.round = self.awaited = None

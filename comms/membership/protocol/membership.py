@@ -689,8 +689,11 @@ class Membership:
         """
         final, hard, kept = self._final, self._hard, self._kept
         assert hard.formation is not None
+        if uneven := final.uneven_end(hard, self.member_reports(), kept):
+            kept = self._committed.newest.step if self._committed.newest else 0
+            self._checkpoint.give_up_after(kept)
         if not final.lacks_end(hard, kept):
-            self._end(0, "every rank is done")
+            self._end(0, f"every rank is done{uneven}")
         elif self._checkpoint.busy(self._reached, preempt=False):
             self._watch_flush()
         elif (target := final.end_target(hard, kept)) is not None:

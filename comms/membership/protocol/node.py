@@ -173,6 +173,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "counted_step": -1,
         "step_max": 0,
         "kept_max": 0,
+        "kept_min": -1,
         "pausing": False,
         "boundaries": (),
         "stopped_at": -1,
@@ -427,6 +428,7 @@ class NodeMember:
         self._tell(epoch=self._epoch, standby=None, warm=None, **_NOTHING_YET)
         # What the epoch before left is known; of many ranks it would be most of each report.
         self._tell(step=step, step_max=step, kept_max=step, held=(), parity=(), can_park=True)
+        self._tell(kept_min=-1)
         self._effects.append(ForkRanks(wanted.formation))
         self._enter(Event.RUN)
 
@@ -603,12 +605,14 @@ class NodeMember:
         committed: VersionId | None,
         loss: float,
         step_s: float,
+        kept_min: int = -1,
     ) -> None:
-        """How far the ranks are: lowest and highest boundary reached, highest one whose version is
-        to be kept, newest committed version."""
+        """How far the ranks are: lowest and highest boundary reached, highest and lowest one whose
+        version is to be kept, newest committed version."""
         self._tell(committed=committed)
         if self._phase not in _AT_REST:  # else they are of ranks that are gone
             self._tell(step=step, step_max=step_max, kept_max=kept_max, loss=loss, step_s=step_s)
+            self._tell(kept_min=kept_min)
 
     def counted(self, step: int, step_s: float = 0.0) -> None:
         """The optimizer steps of a script that runs no Session loop, else -1; their mean time."""

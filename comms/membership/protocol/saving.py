@@ -86,6 +86,17 @@ class FinalSave:
         """Whether the run's last snapshot, of step ``kept``, still has to be saved."""
         return self.saves_snapshots(hard) and kept > (hard.complete.step if hard.complete else 0)
 
+    def uneven_end(self, hard: MembershipHard, members: Sequence[NodeReport], kept: int) -> str:
+        """If some ranks have ended without the snapshot of step ``kept``, which therefore never
+        commits: how the job's last line goes on.  Otherwise ""."""
+        lowest = min((report.kept_min for report in members if report.kept_min >= 0), default=kept)
+        if lowest >= kept or not self.saves_snapshots(hard):
+            return ""
+        return (
+            f", but their last snapshots are of different steps, {lowest} to {kept}, so "
+            f"{next_launch(hard.complete)}: all ranks have to leave their loop at the same step"
+        )
+
     def end_target(self, hard: MembershipHard, kept: int) -> VersionId | None:
         """The version to write next as the end of the run; None: there is no further attempt."""
         # What is committed may not have been heard of yet: ranks can end right behind a capture.

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -53,7 +53,7 @@ from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.process_group import Agreement, group_store
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.loading.barrier import Point
 from ftrain.runtime.state.loading.progress import RestoreProgress
@@ -73,6 +73,7 @@ Restore = Callable[["TrainingState", RestoreProgress | None], "dict[str, Any] | 
 _RUN_ID = "alone"  # of a run without a launcher
 _LOOK_EVERY_S = 1.0  # how often the ranks of a group ask each other whether something is due
 _LOOK_STEPS_MAX = 64
+_POLL_S = 0.02  # the store logs an error when a wait times out
 _locks: dict[str, int] = {}  # by directory: descriptors of what this process holds
 _holders: Counter[str] = Counter()  # how many Sessions of it save there
 
@@ -219,6 +220,7 @@ class StandaloneBackend:
         self._emptied = False  # the checkpoints so far are gone, and no other was attempted
         self._lost = False  # a directory was deleted or taken over, so the script must end
         self._agreement = Agreement()
+        self._nonce = 0  # in the keys of the store, which torchrun keeps over restarts
         self._looks = Looks(self._config.every_s / 4)
         self._interval = Interval(self._config.every_s)  # rank 0's counts
         self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
@@ -288,6 +290,7 @@ class StandaloneBackend:
                 in_use or f"{self._store.directory} is in use (reported by rank 0)"
             )
         self.epoch = self._fence
+        self._nonce = launch
         if self._environment.context is None and self._config.enabled:
             self._add_claims(str(launch))
         for marked in survey.passed_over:
@@ -517,6 +520,26 @@ class StandaloneBackend:
     def save(self) -> None:
         """Request a checkpoint at one of the next boundaries."""
         self._save_asked = True
+
+    def all_ranks_are_at(self, step: int) -> bool:
+        """Whether all ranks call this with ``step``, within the grace period.
+
+        All get the same answer.  It is no collective, because other ranks may still be training.
+        """
+        store, ranks = group_store()
+        if store is None or not self._config.enabled:
+            return True
+        self._nonce += 1
+        key = f"ftrain/left/{self.epoch}/{self._nonce}"
+        deadline_s = time.monotonic() + self._environment.config.launch.stop_grace_s
+        with suppress(RuntimeError):  # the rank that hosts the store has ended
+            if int(store.compare_set(f"{key}/step", "", str(step))) == step:
+                if store.add(f"{key}/ranks", 1) == ranks:
+                    store.compare_set(key, "", "all")
+                while not store.check([key]) and time.monotonic() < deadline_s:
+                    time.sleep(_POLL_S)
+            return bool(store.compare_set(key, "", "not all") == b"all")
+        return False
 
     def stop_here(self, step: int) -> bool:
         """Whether the script is to end at this boundary: only where a version could be written."""

@@ -94,6 +94,11 @@ class Boundaries(Generic[_Description]):
         return taken
 
     @property
+    def pending(self) -> _Description | None:
+        """The description that :meth:`take` would return."""
+        return self._pending
+
+    @property
     def describable(self) -> Deferred | None:
         """The deferred boundary, if the live state is still the one that it had."""
         return None if self._script_ran else self._deferred

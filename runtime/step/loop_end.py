@@ -1,0 +1,308 @@
+"""Saves a run where its script leaves the loop, and lets a restart leave it there too.
+
+Python closes a loop's generator in the same way for a ``break``, an exit and an error.  A ``break``
+or ``return`` shows in the bytecode, and is saved at once.  Otherwise the state is only described,
+and saved if the reason turns out to be a good one: the script exits with code 0, an iterator around
+the steps has ended, or the loop over epochs is left as well.
+
+A step that was left after its update counts.  Its snapshot is marked, because a script that resumed
+from it would train on: it has passed the ``break``.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from itertools import pairwise
+from types import CodeType
+from typing import Any
+
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
+from ftrain.runtime.base.rank_process import launcher
+from ftrain.runtime.base.stop_signals import STOPS
+from ftrain.runtime.state.loop_exits import LoopExits
+from ftrain.runtime.state.run_state import Boundary
+from ftrain.runtime.state.values.samples import Sample
+from ftrain.runtime.step.backends.standalone import StandaloneBackend
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.protocol.boundaries import Boundaries
+
+_UPDATES_COMPARED = 2  # before the last; one alone may have ended an epoch
+_Place = tuple[CodeType, int] | None  # a loop's function, and the instruction that it was at
+
+
+class _Reason(Enum):
+    BREAK = auto()  # or return
+    ITERATOR = auto()  # one around the steps has ended, as islice() does, or has raised
+    EXCEPTION = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class _Aside:
+    """The state as a loop was left, until it is known whether to save it."""
+
+    reason: _Reason
+    place: _Place
+    position: tuple[int, int]  # the steps and optimizer steps
+    boundaries: Boundaries[Boundary]
+    weights: Sample  # shows the writes through ``.data``, which torch does not count
+    missing_steps: str
+
+
+class LoopEnd:
+    """The ends of one Session's loops, other than by its limits, its data or a stop request."""
+
+    def __init__(self, lifecycle: StepLifecycle) -> None:
+        self._lifecycle = lifecycle
+        self._run = lifecycle.run
+        self._aside: _Aside | None = None
+        self._epoch_exits: set[_Place] = set()  # from the steps, after which an epoch has followed
+        self._schedulers = dict(_schedulers(self._run.training.objects))
+        self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
+
+    def step_began(self) -> None:
+        """Note how often the optimizers and schedulers have stepped before each update."""
+        counts = self._count_steps()
+        if not self._counts or self._counts[-1][0] != counts[0]:
+            self._counts.append(counts)
+        self._aside = None
+
+    # ---- leaving
+
+    def steps_left(self, *, in_epoch: bool, shared: bool = False) -> None:
+        """A loop over steps was left.  ``shared``: another one may continue its iterator."""
+        if not self._can_save():
+            return
+        reason, place = _how_left()
+        if reason is _Reason.EXCEPTION or in_epoch or (shared and reason is _Reason.ITERATOR):
+            self._set_aside(reason, place)
+        else:  # an iterator may have raised, and then a restart has to continue
+            self.save(marked=reason is _Reason.BREAK)
+
+    def epoch_ended(self) -> None:
+        """The loop over epochs goes on, so the exit from its steps has only ended an epoch."""
+        if self._aside is not None:
+            self._epoch_exits.add(self._aside.place)
+        self._aside = None
+
+    def epochs_left(self, next_epoch: Callable[[], None]) -> None:
+        """The loop over epochs was left."""
+        if not self._can_save():
+            return
+        reason, place = _how_left()
+        aside = self._current_aside()
+        if reason is _Reason.EXCEPTION and aside is not None:
+            self._aside = replace(aside, reason=reason, place=place)
+        elif reason is _Reason.EXCEPTION:
+            self._set_aside(reason, place)
+        elif aside and (aside.place in self._epoch_exits or aside.reason is _Reason.ITERATOR):
+            self._aside = None
+            self.save(marked=reason is _Reason.BREAK, before_snapshot=next_epoch)
+        else:
+            self.save()
+
+    def script_done(self, error: BaseException | None, *, in_loop: bool) -> bool:
+        """The script closes the Session or ends, by itself or by ``error``, an exit with code 0.
+
+        ``in_loop``: it does so without having left its loop.  Returns whether it tried to save.
+        """
+        if not self._can_save():
+            return False
+        if (aside := self._current_aside()) is None:
+            wanted = in_loop
+        else:
+            wanted = aside.reason is not _Reason.EXCEPTION or passes_through(error, aside.place)
+        if wanted:
+            self.save()
+        return wanted
+
+    def save(
+        self, *, marked: bool = True, before_snapshot: Callable[[], None] | None = None
+    ) -> None:
+        """Save the state that was set aside, or else the present one."""
+        lifecycle = self._lifecycle
+        try:
+            if (aside := self._current_aside()) is not None:
+                self._take_up(aside)
+            elif lifecycle.updated:
+                self._warn(self._missing_steps())
+                self._run.left = self._mark(exits=False) if marked else None
+                lifecycle.end_step(before_snapshot)
+            if lifecycle.has_unsaved_update and self._all_ranks_are_at(self._run.step):
+                lifecycle.break_off()
+            lifecycle.abandon_step()
+            lifecycle.serve_request()
+            lifecycle.rollback.leave()
+        except Exception as error:  # Python would ignore it, if a generator is being closed
+            if (link := launcher()) is not None and lifecycle.has_process_group:
+                link.fail(error)
+            note(f"step {self._run.step} is not saved: {error}")
+        finally:
+            self._run.left = self._aside = None
+
+    def _can_save(self) -> bool:
+        lifecycle = self._lifecycle
+        if lifecycle.closed or lifecycle.discarding or lifecycle.rollback.interrupted:
+            return False
+        return lifecycle.stage in (Stage.IN_STEP, Stage.BETWEEN_STEPS) and not sys.is_finalizing()
+
+    def _set_aside(self, reason: _Reason, place: _Place) -> None:
+        lifecycle, run = self._lifecycle, self._run
+        # A replica group leaves its fleet after an exception, and can't end the step later.
+        if self._current_aside() or (reason is _Reason.EXCEPTION and lifecycle.strategy.connected):
+            return
+        if lifecycle.updated and reason is not _Reason.ITERATOR:
+            run.left = self._mark(exits=reason is _Reason.EXCEPTION)
+        with suppress(Exception):  # the GPU may have failed, and that error is on its way
+            self._aside = _Aside(
+                reason,
+                place,
+                (run.step, lifecycle.optimizer_steps),
+                lifecycle.set_aside(),
+                self._sample_weights(),
+                self._missing_steps(),
+            )
+        run.left = None
+
+    def _current_aside(self) -> _Aside | None:
+        position = self._run.step, self._lifecycle.optimizer_steps
+        return self._aside if self._aside and self._aside.position == position else None
+
+    def _take_up(self, aside: _Aside) -> None:
+        boundary = aside.boundaries.pending
+        changed = aside.weights.of() != self._sample_weights().of()
+        if boundary is not None and (changed or boundary.written()):
+            self._lifecycle.drop_boundary()
+            if boundary.step > self._lifecycle.generation.page[Word.KEPT_STEP]:
+                note(
+                    f"step {boundary.step} is not saved, because the script has changed the "
+                    "weights since it left its steps: call session.close() before it does"
+                )
+            return
+        self._warn(aside.missing_steps)
+        self._lifecycle.take_up(aside.boundaries)
+
+    def _warn(self, text: str) -> None:
+        if text:
+            self._lifecycle.warn(text)
+
+    def _sample_weights(self) -> Sample:
+        return Sample(self._run.training.named_parameters().values())
+
+    def _all_ranks_are_at(self, step: int) -> bool:
+        """Without snapshots, saving is a collective.  ``join()`` has its own agreement."""
+        lifecycle = self._lifecycle
+        backend = lifecycle.generation.backend
+        if not isinstance(backend, StandaloneBackend) or self._run.ddp.joining:
+            return True
+        with lifecycle.in_phase(Phase.UNTRACKED):
+            agreed = lifecycle.has_process_group and backend.all_ranks_are_at(step)
+        if not agreed:
+            lifecycle.warn(
+                f"step {step} is not saved: all ranks have to leave the loop at the same step, "
+                "within launch.stop_grace_s, and before destroy_process_group()"
+            )
+        return agreed
+
+    def _count_steps(self) -> list[Any]:
+        counts = [self._lifecycle.optimizer_steps]
+        for scheduler in self._schedulers.values():
+            counts.append(scheduler.last_epoch)  # noqa: PERF401  (a comprehension is a call)
+        return counts
+
+    def _missing_steps(self) -> str:
+        """A warning if the open step has stepped something less often than the steps before."""
+        if not (self._lifecycle.updated and self._counts):
+            return ""
+        rows = [*self._counts, self._count_steps()]
+        names = ["an optimizer", *(f"`{name}`" for name in self._schedulers)]
+        for name, counts in zip(names, zip(*rows, strict=True), strict=True):
+            *earlier, last = (after - before for before, after in pairwise(counts))
+            if last < min(earlier, default=0):
+                return (
+                    f"the loop was left in step {self._run.step} before {name} had stepped as in "
+                    "the other steps, and is saved like that. A launch that continues the run "
+                    "will differ from an uninterrupted one: leave the loop at the end of a step"
+                )
+        return ""
+
+    def _mark(self, *, exits: bool) -> dict[str, Any] | None:
+        """The mark for the end of the open step; None if the script only gives way to a stop."""
+        if self._lifecycle.stopping or STOPS.signalled:
+            return None
+        launch = launch_of(self._lifecycle.generation.environment)
+        return {"step": self._run.step + 1, "launch": launch, "exit": exits}
+
+    # ---- resuming
+
+    def ends_at_once(self, exits: LoopExits | None) -> bool:
+        """Whether the restored run has left the loop that begins, and would do so again.
+
+        That is so in a restart.  A later launch continues, unless the condition of an exit is known
+        to hold still, in ``exits``.  Raises SystemExit if the loop was left by one.
+        """
+        lifecycle, run = self._lifecycle, self._run
+        left, run.restored_left = run.restored_left, None
+        if left is None or left["step"] != run.step or run.finished:
+            return False
+        text = f"the script has already left its loop, at step {run.step}"
+        if is_later_launch(lifecycle.generation.environment, left["launch"]):
+            if exits is None or not (condition := self._condition_that_holds(exits)):
+                return False
+            text += f", and `{condition}` still holds"
+        lifecycle.warn(text)
+        lifecycle.pass_loop()
+        lifecycle.leave()
+        if left["exit"]:
+            raise SystemExit(0)
+        return True
+
+    def _condition_that_holds(self, exits: LoopExits) -> str:
+        self._run.step -= 1  # session.step, as it was inside the last step
+        try:
+            return exits.condition_that_holds(self._run.own_step)
+        finally:
+            self._run.step += 1
+
+
+def _how_left() -> tuple[_Reason, _Place]:
+    """For a generator that is being closed: why, and where."""
+    if (frame := loop_frame()) is None:
+        return _Reason.EXCEPTION, None
+    place = frame.f_code, frame.f_lasti
+    if dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER":
+        return _Reason.ITERATOR, place
+    return _Reason.BREAK if left_by_break() else _Reason.EXCEPTION, place
+
+
+def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """The objects that count their steps as torch's schedulers do, also behind wrappers."""
+    for name, one in objects.items():
+        fields = getattr(one, "__dict__", {})
+        inner = [fields.get("scheduler"), *fields.get("_schedulers", ())]
+        for found in (one, *inner):
+            if "last_epoch" in getattr(found, "__dict__", {}):
+                yield name, found
+                break
+
+
+def passes_through(error: BaseException | None, place: _Place) -> bool:
+    """Whether a SystemExit came from this function, at this instruction (-1: at any)."""
+    if error is None or place is None:
+        return False
+    exits = (one for one in causes(error) if isinstance(one, SystemExit))
+    for trace in (one.__traceback__ for one in exits):
+        while trace is not None:
+            if trace.tb_frame.f_code is place[0] and place[1] in (-1, trace.tb_lasti):
+                return True
+            trace = trace.tb_next
+    return False

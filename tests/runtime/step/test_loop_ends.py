@@ -1,0 +1,290 @@
+"""A loop that its script leaves is saved there, and a later launch goes on from there."""
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist
+from forked_script import imported, python
+from launching import run_launch
+
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.runtime.session import environment_with
+from ftrain.runtime.state.loop_exits import LoopExits
+from ftrain.runtime.step.backends import standalone
+
+JOB = Path(__file__).with_name("loop_end_job.py")
+RARELY = "snapshot.every_steps=20"
+
+HEAD = """
+import itertools, sys, torch, ftrain
+from tqdm import tqdm
+limit = int(sys.argv[1])
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Dropout(0.2))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+batches = list(torch.randn(5, 3, 4))
+def forward(batch):
+    model(batch).square().mean().backward()
+def train(batch):
+    forward(batch); optimizer.step(); scheduler.step(); optimizer.zero_grad()
+def show():
+    print([one.tolist() for one in model.state_dict().values()])
+"""
+SESSION = """
+session = ftrain.Session(model=model, optimizer=optimizer, scheduler=scheduler, data=batches,
+                         total_steps=99, config=["launch.run_dir=run"])
+print(session.step)
+"""
+# Each draws a random number after its last step, which must not reach the saved state.
+LOOPS = {
+    "break": """
+for step, batch in session.steps():
+    train(batch)
+    if step + 1 >= limit: break
+torch.rand(1); show()
+""",
+    "break before the update": """
+for step, batch in session.steps():
+    if step >= limit: show(); break
+    train(batch)
+""",
+    "return": """
+def main(args):
+    count = session.step
+    for _, batch in session.steps():
+        train(batch)
+        count += 1
+        if count == args["limit"]: return
+main({"limit": limit}); torch.rand(1); show()
+""",
+    "progress bar": """
+bar = tqdm(session.steps(), disable=False)
+for step, batch in bar:
+    train(batch)
+    if session.step + 1 >= limit: break
+torch.rand(1); show()
+""",
+    "islice": """
+for step, batch in itertools.islice(session.steps(), limit - session.step):
+    train(batch)
+torch.rand(1); show()
+""",
+    "zip": """
+for (step, batch), _ in zip(session.steps(), range(session.step, limit)):
+    train(batch)
+torch.rand(1); show()
+""",
+    "exit": """
+with session:
+    try:
+        for step, batch in session.steps():
+            train(batch)
+            if step + 1 == limit: sys.exit(0)
+        print("not reached")
+    finally:
+        torch.rand(1); show()
+""",
+    "epochs with a flag": """
+done = False
+for epoch in session.epochs():
+    for step, batch in session.steps():
+        train(batch)
+        if step + 1 >= limit:
+            done = True
+            break
+    if done:
+        torch.rand(1)
+        break
+show()
+""",
+    "epochs with a return": """
+def main():
+    for epoch in session.epochs():
+        for step, batch in session.steps():
+            train(batch)
+            if step + 1 >= limit: return
+main(); torch.rand(1); show()
+""",
+    "own loop": """
+with session:
+    while session.step < limit and session.begin_step():
+        train(session.batch)
+        if session.step + 1 >= limit: break
+        session.end_step()
+torch.rand(1); show()
+""",
+}
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    loop = "for batch in (batches * 9)[:limit]: train(batch)\nshow()"
+    (folder / "job.py").write_text(HEAD + loop)
+    with imported():
+        yield {limit: python(folder, "job.py", str(limit)).stdout for limit in (12, 23)}
+
+
+def run(folder, loop, limit):
+    (folder / "job.py").write_text(HEAD + SESSION + loop)
+    return python(folder, str(folder / "job.py"), str(limit))
+
+
+def saved(folder):
+    return DurableStore(folder / "run" / "checkpoints").versions()[0].step
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_the_same_limit_trains_no_more_and_a_higher_one_continues_exactly(tmp_path, plain, loop):
+    for start, limit in ((0, 12), (12, 12), (12, 23)):
+        ran = run(tmp_path, LOOPS[loop], limit)
+        assert (ran.returncode, ran.stdout) == (0, f"{start}\n{plain[limit]}"), ran.stderr
+        assert saved(tmp_path) == limit
+        assert "had stepped" not in ran.stderr
+
+
+def test_a_break_that_ends_each_epoch_ends_the_last_one_too(tmp_path, plain):
+    loop = """
+for epoch in session.epochs():
+    for step, batch in session.steps():
+        train(batch)
+        if session.batch_index == 2: break
+    if session.epoch + 1 >= limit: break
+show()
+"""
+    (whole := tmp_path / "whole").mkdir()
+    expected = run(whole, loop, 5).stdout.partition("\n")[2]
+    run(tmp_path, loop, 3)
+    assert run(tmp_path, loop, 5).stdout == f"9\n{expected}"
+
+
+def test_a_scheduler_that_has_not_stepped_is_named(tmp_path, plain):
+    loop = """
+for step, batch in session.steps():
+    forward(batch)
+    if step % 2:
+        optimizer.step()
+        if step == limit: break
+        scheduler.step()
+"""
+    assert "before `scheduler` had stepped" in run(tmp_path, loop, 9).stderr
+    assert saved(tmp_path) == 10
+
+
+UNSAVED = {
+    "an error": ("raise OSError", "except OSError: pass", ""),
+    "an exit with an error": ("sys.exit(1)", "finally: pass", ""),
+    "an exit after an error": ("raise OSError", "except OSError: sys.exit(0)", ""),
+    "a write": ("sys.exit(0)", "finally: model[0].bias.data += 1", "has changed the weights"),
+}
+
+
+@pytest.mark.parametrize("case", UNSAVED)
+def test_a_doubtful_end_is_not_saved(tmp_path, plain, case):
+    leave, handler, message = UNSAVED[case]
+    loop = f"""
+with session:
+    try:
+        for step, batch in session.steps():
+            train(batch)
+            if step == 2: session.save()
+            if step == limit: {leave}
+    {handler}
+"""
+    assert message in run(tmp_path, loop, 7).stderr
+    assert saved(tmp_path) == 3
+
+
+def test_steps_that_a_loop_has_left_can_be_continued(tmp_path, plain):
+    loop = """
+steps = session.steps()
+train(next(steps)[1])
+for end in (5, limit):
+    for step, batch in steps:
+        train(batch)
+        if step + 1 == end: break
+show()
+"""
+    assert run(tmp_path, loop, 12).stdout == f"0\n{plain[12]}"
+
+
+def steps(found):
+    found.append(LoopExits().condition_that_holds(9))
+    yield from ()
+
+
+@pytest.mark.parametrize(
+    ("body", "condition"),
+    [
+        ("if step + 1 >= limit: break", "step + 1 >= limit"),
+        ("if step >= limit: break", ""),
+        ("if limit:\n if step < 9: pass\n else: return", "limit and (not step < 9)"),
+        ("count += 1\nif count == limit: raise SystemExit", "count == limit"),
+        ("if limit: exit(1)", ""),
+        ("count = 3\nif count == limit: break", ""),
+        ("if found.append(0) is None: break", ""),
+        ("if batch: break", ""),
+        ("if missing: break", ""),
+        ("if step < 20: continue\nif limit: break", ""),
+        ("for _ in [0]:\n if limit: break", ""),
+        ("break", ""),
+    ],
+)
+def test_only_a_plain_condition_ends_a_later_launch_at_once(tmp_path, body, condition):
+    lines = "".join(f"\n  {line}" for line in body.splitlines())
+    loop = f" for step, batch in steps(found):{lines}"
+    (path := tmp_path / "loop.py").write_text(f"def train(count, batch):\n{loop}\ntrain(10, 1)")
+    names = {"steps": steps, "found": [], "limit": 10}
+    exec(compile(path.read_text(), str(path), "exec"), names)
+    assert names["found"] == [condition]
+
+
+def check_break_and_exit(folder, layout, device, reference):
+    """A break, and a kill in the code after it; then a launch with a higher limit, which exits."""
+    options = {"script": shutil.copy(JOB, folder), "checks": "exact"}
+    tokens = "--nproc-per-node=2", RARELY
+    for limit, *words in ((33, "break", "kill"), (55, "exit")):
+        arguments = layout, device, words[0], limit, *words[1:]
+        launch = run_launch(folder, *tokens, arguments=arguments, **options)
+        assert ("has already left its loop" in launch.shown) == ("kill" in words)
+        assert saved(folder) == limit
+        expected = reference(limit)
+        for rank in range(2):
+            assert (folder / f"trained{rank}").read_text().split() == [*map(str, range(limit))]
+            assert (folder / f"weights{rank}").read_text() == expected
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("layout", ["ddp", "fsdp2"])
+def test_a_break_and_an_exit_lose_no_step(tmp_path, plain, layout):
+    def reference(limit):
+        (folder := tmp_path / f"plain{limit}").mkdir()
+        python(folder, str(JOB), "plain", "cpu", "break", str(limit))
+        return (folder / "weights0").read_text()
+
+    check_break_and_exit(tmp_path, layout, "cpu", reference)
+
+
+@pytest.mark.end_to_end
+def test_ranks_that_leave_at_different_steps_keep_their_common_snapshot(tmp_path):
+    options = {"script": shutil.copy(JOB, tmp_path), "arguments": ("apart", "cpu", "uneven", 33)}
+    launch = run_launch(tmp_path, "--nproc-per-node=2", RARELY, **options, lapses=("final",))
+    assert "last snapshots are of different steps, 33 to 34" in launch.shown
+    assert saved(tmp_path) == 20
+
+
+@pytest.mark.parametrize(("steps", "agreed"), [([7, 7, 7], True), ([7, 8, 7], False), ([7], False)])
+def test_without_snapshots_all_ranks_save_or_none(tmp_path, monkeypatch, steps, agreed):
+    store = dist.HashStore()
+    monkeypatch.setattr(standalone, "group_store", lambda: (store, 3))
+    grace_s = 0.1 if len(steps) < 3 else 600  # only a rank that stays away is waited for
+    environment = environment_with([f"launch.run_dir={tmp_path}", f"launch.stop_grace_s={grace_s}"])
+
+    def leave(step):
+        return standalone.StandaloneBackend(environment, print).all_ranks_are_at(step)
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(leave, steps)) == [agreed] * len(steps)
