@@ -140,7 +140,6 @@ class Session:
         start_updates: int | None = None,
         **objects: Any,
     ) -> None:
-        global _current, _session
         if callable(getattr(config, "state_dict", None)):
             objects["config"], config = config, None
         environment = environment_with(config)
@@ -185,9 +184,7 @@ class Session:
         self._at_end_step: object = None  # _fingerprint() then
         self._end = LoopEnd(self._lifecycle)
         self._own_loop: CodeType | None = None  # the function that calls begin_step()
-        _current, _session = weakref.ref(self._lifecycle), weakref.ref(self)
-        mark_session()
-        _directories.add(directory)
+        _remember(self, directory)
         _note_start(environment, self._run)
 
     # ---- loops
@@ -554,6 +551,15 @@ class Session:
                 "for several epochs write `for epoch in session.epochs(n):` around "
                 "`for step, batch in session.steps():`, and use a new run directory"
             )
+
+
+def _remember(session: Session, directory: str) -> None:
+    """Make ``session`` the one of this process."""
+    global _current, _session
+    _current = weakref.ref(session._lifecycle)
+    _session = weakref.ref(session)
+    mark_session()
+    _directories.add(directory)
 
 
 def _check_features(

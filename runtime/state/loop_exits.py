@@ -82,6 +82,14 @@ class LoopExits:
         return frame
 
 
+def is_exiting(frame: FrameType) -> bool:
+    """Whether ``frame`` is at an exit with code 0 that stands in its own source."""
+    code = frame.f_code
+    number, _, start, end = list(code.co_positions())[frame.f_lasti // 2]
+    text = linecache.getline(code.co_filename, number or 0, frame.f_globals).encode()[start:end]
+    return bool(_GOOD_EXIT.fullmatch(text.decode(errors="replace")))
+
+
 def _loop_of(frame: FrameType) -> ast.For | None:
     code = frame.f_code
     running = next((one for one in dis.get_instructions(code) if one.offset >= frame.f_lasti), None)

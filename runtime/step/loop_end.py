@@ -1,9 +1,8 @@
 """Saves a run where its script leaves the loop, and lets a restart leave it there too.
 
-Python closes a loop's generator in the same way for a ``break``, an exit and an error.  A ``break``
-or ``return`` shows in the bytecode, and is saved at once.  Otherwise the state is only described,
-and saved if the reason turns out to be a good one: the script exits with code 0, an iterator around
-the steps has ended, or the loop over epochs is left as well.
+Python closes a loop's generator in the same way for a ``break``, an exit and an error.  Where the
+loop's own code shows a good reason, the state is saved at once.  Otherwise it is *set aside*: only
+described, and saved once the script exits with code 0, or leaves the loop over epochs as well.
 
 A step that was left after its update counts.  Its snapshot is marked, because a script that resumed
 from it would train on: it has passed the ``break``.
@@ -28,7 +27,7 @@ from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.base.stop_signals import STOPS
-from ftrain.runtime.state.loop_exits import LoopExits
+from ftrain.runtime.state.loop_exits import LoopExits, is_exiting
 from ftrain.runtime.state.run_state import Boundary
 from ftrain.runtime.state.values.samples import Sample
 from ftrain.runtime.step.backends.standalone import StandaloneBackend
@@ -42,8 +41,9 @@ _Place = tuple[CodeType, int] | None  # a loop's function, and the instruction t
 
 class _Reason(Enum):
     BREAK = auto()  # or return
+    EXIT = auto()  # sys.exit(0), in the loop's own function
     ITERATOR = auto()  # one around the steps has ended, as islice() does, or has raised
-    EXCEPTION = auto()
+    EXCEPTION = auto()  # which may be an exit in another function
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +85,8 @@ class LoopEnd:
         reason, place = _how_left()
         if reason is _Reason.EXCEPTION or in_epoch or (shared and reason is _Reason.ITERATOR):
             self._set_aside(reason, place)
-        else:  # an iterator may have raised, and then a restart has to continue
-            self.save(marked=reason is _Reason.BREAK)
+        else:
+            self._save(reason)
 
     def epoch_ended(self) -> None:
         """The loop over epochs goes on, so the exit from its steps has only ended an epoch."""
@@ -106,9 +106,9 @@ class LoopEnd:
             self._set_aside(reason, place)
         elif aside and (aside.place in self._epoch_exits or aside.reason is _Reason.ITERATOR):
             self._aside = None
-            self.save(marked=reason is _Reason.BREAK, before_snapshot=next_epoch)
+            self._save(reason, next_epoch)
         else:
-            self.save()
+            self._save(reason)
 
     def script_done(self, error: BaseException | None, *, in_loop: bool) -> bool:
         """The script closes the Session or ends, by itself or by ``error``, an exit with code 0.
@@ -122,12 +122,10 @@ class LoopEnd:
         else:
             wanted = aside.reason is not _Reason.EXCEPTION or passes_through(error, aside.place)
         if wanted:
-            self.save()
+            self._save(_Reason.BREAK if error is None else _Reason.EXIT)
         return wanted
 
-    def save(
-        self, *, marked: bool = True, before_snapshot: Callable[[], None] | None = None
-    ) -> None:
+    def _save(self, reason: _Reason, before_snapshot: Callable[[], None] | None = None) -> None:
         """Save the state that was set aside, or else the present one."""
         lifecycle = self._lifecycle
         try:
@@ -135,7 +133,7 @@ class LoopEnd:
                 self._take_up(aside)
             elif lifecycle.updated:
                 self._warn(self._missing_steps())
-                self._run.left = self._mark(exits=False) if marked else None
+                self._run.left = self._mark(reason)
                 lifecycle.end_step(before_snapshot)
             if lifecycle.has_unsaved_update and self._all_ranks_are_at(self._run.step):
                 lifecycle.break_off()
@@ -160,8 +158,7 @@ class LoopEnd:
         # A replica group leaves its fleet after an exception, and can't end the step later.
         if self._current_aside() or (reason is _Reason.EXCEPTION and lifecycle.strategy.connected):
             return
-        if lifecycle.updated and reason is not _Reason.ITERATOR:
-            run.left = self._mark(exits=reason is _Reason.EXCEPTION)
+        run.left = self._mark(reason)
         with suppress(Exception):  # the GPU may have failed, and that error is on its way
             self._aside = _Aside(
                 reason,
@@ -235,12 +232,13 @@ class LoopEnd:
                 )
         return ""
 
-    def _mark(self, *, exits: bool) -> dict[str, Any] | None:
-        """The mark for the end of the open step; None if the script only gives way to a stop."""
-        if self._lifecycle.stopping or STOPS.signalled:
+    def _mark(self, reason: _Reason) -> dict[str, Any] | None:
+        """The mark for the end of the open step.  None if a restart has to train on: the script
+        only gives way to a stop, or an iterator has ended, maybe with an error."""
+        if self._lifecycle.stopping or STOPS.signalled or reason is _Reason.ITERATOR:
             return None
         launch = launch_of(self._lifecycle.generation.environment)
-        return {"step": self._run.step + 1, "launch": launch, "exit": exits}
+        return {"step": self._run.step + 1, "launch": launch, "exit": reason is not _Reason.BREAK}
 
     # ---- resuming
 
@@ -281,7 +279,9 @@ def _how_left() -> tuple[_Reason, _Place]:
     place = frame.f_code, frame.f_lasti
     if dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER":
         return _Reason.ITERATOR, place
-    return _Reason.BREAK if left_by_break() else _Reason.EXCEPTION, place
+    if left_by_break():
+        return _Reason.BREAK, place
+    return _Reason.EXIT if is_exiting(frame) else _Reason.EXCEPTION, place
 
 
 def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -100,7 +100,6 @@ def test_calls_out_of_order(tmp_path, calls, message):
         ("for batch in data: train(batch)", "outside a step of the Session"),
         ("while s.begin_step(): train(s.batch); s.end_step(); scheduler.step()", "changed between"),
         ("while s.begin_step(): train(s.batch); s.end_step(); torch.rand(1)", "changed between"),
-        ("s.begin_step(); train(s.batch); s.close()", "step 0 is not saved"),
     ],
 )
 def test_work_outside_a_step_gets_one_warning(tmp_path, body, warning):

@@ -73,7 +73,7 @@ Restore = Callable[["TrainingState", RestoreProgress | None], "dict[str, Any] | 
 _RUN_ID = "alone"  # of a run without a launcher
 _LOOK_EVERY_S = 1.0  # how often the ranks of a group ask each other whether something is due
 _LOOK_STEPS_MAX = 64
-_POLL_S = 0.02  # the store logs an error when a wait times out
+_POLL_S = 0.02
 _locks: dict[str, int] = {}  # by directory: descriptors of what this process holds
 _holders: Counter[str] = Counter()  # how many Sessions of it save there
 
@@ -537,7 +537,7 @@ class StandaloneBackend:
                 if store.add(f"{key}/ranks", 1) == ranks:
                     store.compare_set(key, "", "all")
                 while not store.check([key]) and time.monotonic() < deadline_s:
-                    time.sleep(_POLL_S)
+                    time.sleep(_POLL_S)  # the store's own wait logs an error at its timeout
             return bool(store.compare_set(key, "", "not all") == b"all")
         return False
 

@@ -7,7 +7,7 @@ import time
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
 
-@observer(Order.STATE + 7)
+@observer(Order.STATE + 8)
 class _LongWorkObserver(StepObserver):
     """Follows the run's :class:`~ftrain.runtime.state.long_work.LongWork`."""
 

@@ -47,6 +47,11 @@ def report():
     Path(f"weights{rank}").write_text(repr(weights))
 
 
+def report_and_exit():
+    report()
+    sys.exit(0)
+
+
 try:
     for step, batch in steps:
         trained(batch.to(device)).square().mean().backward()
@@ -57,8 +62,7 @@ try:
             print(step, file=file)
         if step + 1 >= limit:
             if how == "exit":
-                report()
-                sys.exit(0)
+                report_and_exit()
             if "kill" in sys.argv:
                 session.save()
             break

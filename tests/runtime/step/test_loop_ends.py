@@ -78,12 +78,24 @@ for (step, batch), _ in zip(session.steps(), range(session.step, limit)):
 torch.rand(1); show()
 """,
     "exit": """
-with session:
-    try:
+try:
+    for epoch in session.epochs():
         for step, batch in session.steps():
             train(batch)
             if step + 1 == limit: sys.exit(0)
-        print("not reached")
+    print("not reached")
+finally:
+    torch.rand(1); show()
+""",
+    "exit in a function": """
+def end_at(step):
+    if step == limit: sys.exit()
+with session:
+    try:
+        end_at(session.step)
+        for step, batch in session.steps():
+            train(batch)
+            end_at(step + 1)
     finally:
         torch.rand(1); show()
 """,
@@ -178,7 +190,11 @@ UNSAVED = {
     "an error": ("raise OSError", "except OSError: pass", ""),
     "an exit with an error": ("sys.exit(1)", "finally: pass", ""),
     "an exit after an error": ("raise OSError", "except OSError: sys.exit(0)", ""),
-    "a write": ("sys.exit(0)", "finally: model[0].bias.data += 1", "has changed the weights"),
+    "a write": (
+        "getattr(sys, 'exit')()",
+        "finally: model[0].bias.data += 1",
+        "has changed the weights",
+    ),
 }
 
 

@@ -7,6 +7,7 @@ import sys
 import time
 
 import pytest
+from launching import wait_for
 
 from ftrain.comms.events import read_events
 from ftrain.comms.telemetry import TelemetryPage
@@ -22,6 +23,9 @@ for step in range(steps):
     records.step(step, time.monotonic_ns(), 0.1, {}, {"loss": 1 / (step + 1), "t": {"t_ns": 1}})
     if step + 1 == snapshot:
         records.before_snapshot(snapshot)
+        path = f"{folder}/steps/rank3.jsonl"
+        while not os.path.exists(path) or open(path).read().count("\\n") < snapshot:
+            time.sleep(0.01)  # a thread writes them, and a step waits for it only briefly
 os.kill(os.getpid(), signal.SIGKILL)
 """
 
@@ -53,6 +57,7 @@ def test_a_successor_of_another_rank_writes_each_waiting_record_once(
     assert written(tmp_path, 3) == expected[:snapshot]
     for _ in range(2):
         opened(tmp_path, telemetry_fd).close()
+        wait_for(lambda: len(written(tmp_path, 3)) >= steps)
         assert written(tmp_path, 3) == expected
     assert written(tmp_path) == []
 
