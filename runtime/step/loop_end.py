@@ -42,6 +42,7 @@ _Place = tuple[CodeType, int] | None  # a loop's function, and the instruction t
 class _Reason(Enum):
     BREAK = auto()  # or return
     EXIT = auto()  # sys.exit(0), in the loop's own function
+    UNCLEAR = auto()  # a break in an `except` clause, or a loop of the script's own
     ITERATOR = auto()  # one around the steps has ended, as islice() does, or has raised
     EXCEPTION = auto()  # which may be an exit in another function
 
@@ -122,7 +123,7 @@ class LoopEnd:
         else:
             wanted = aside.reason is not _Reason.EXCEPTION or passes_through(error, aside.place)
         if wanted:
-            self._save(_Reason.BREAK if error is None else _Reason.EXIT)
+            self._save(_Reason.UNCLEAR if error is None else _Reason.EXIT)
         return wanted
 
     def _save(self, reason: _Reason, before_snapshot: Callable[[], None] | None = None) -> None:
@@ -234,8 +235,9 @@ class LoopEnd:
 
     def _mark(self, reason: _Reason) -> dict[str, Any] | None:
         """The mark for the end of the open step.  None if a restart has to train on: the script
-        only gives way to a stop, or an iterator has ended, maybe with an error."""
-        if self._lifecycle.stopping or STOPS.signalled or reason is _Reason.ITERATOR:
+        only gives way to a stop, or an error may have ended the loop."""
+        may_be_error = reason in (_Reason.ITERATOR, _Reason.UNCLEAR)
+        if may_be_error or self._lifecycle.stopping or STOPS.signalled:
             return None
         launch = launch_of(self._lifecycle.generation.environment)
         return {"step": self._run.step + 1, "launch": launch, "exit": reason is not _Reason.BREAK}
@@ -280,7 +282,12 @@ def _how_left() -> tuple[_Reason, _Place]:
     if dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER":
         return _Reason.ITERATOR, place
     if left_by_break():
-        return _Reason.BREAK, place
+        on_line = (
+            one.opname
+            for one in dis.get_instructions(frame.f_code)
+            if one.positions and one.positions.lineno == frame.f_lineno
+        )
+        return _Reason.UNCLEAR if "POP_EXCEPT" in on_line else _Reason.BREAK, place
     return _Reason.EXIT if is_exiting(frame) else _Reason.EXCEPTION, place
 
 

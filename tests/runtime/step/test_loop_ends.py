@@ -214,6 +214,25 @@ with session:
     assert saved(tmp_path) == 3
 
 
+@pytest.mark.parametrize(
+    ("leave", "restart_trains"),
+    [
+        ("if step == abs(3): break", False),
+        ("try: 1 / (step - 3)\n    except ArithmeticError as error:\n        break", True),
+    ],
+)
+def test_a_restart_passes_the_loop_unless_an_error_has_ended_it(
+    tmp_path, plain, leave, restart_trains
+):
+    loop = f"for step, batch in session.steps():\n    train(batch)\n    {leave}"
+    for restarts in range(2):
+        torchrun = f"TORCHELASTIC_RUN_ID='job', TORCHELASTIC_RESTART_COUNT='{restarts}'"
+        source = f"{HEAD}import os; os.environ.update({torchrun}){SESSION}{loop}"
+        (tmp_path / "job.py").write_text(source)
+        python(tmp_path, str(tmp_path / "job.py"), "0")
+        assert saved(tmp_path) == (99 if restarts and restart_trains else 4)
+
+
 def test_steps_that_a_loop_has_left_can_be_continued(tmp_path, plain):
     loop = """
 steps = session.steps()
