@@ -106,7 +106,7 @@ class Word(IntEnum):
     PARITY_EVERY = 65  # steps between snapshots with parity; 0 = none is needed
     MTBF_S = 66  # agent -> rank: the time between failures to assume; 0 = follow the budget alone
     NODE_MTBF_S = 67  # likewise between node losses
-    EVERY_UPDATE = 69  # agent -> rank: 1 = take a snapshot after every update from now on
+    SAVED_FOR_MOVE = 69  # 1 = the rank has sealed the snapshot that a swap waits for
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
     REBUILD_STAGE = 74  # the stage that REBUILD_WEIGHT is of

@@ -54,7 +54,7 @@ class LaunchConfig:
     preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe
     disabled_features: tuple[str, ...] = ()  # optional features that the ranks leave off
-    stop_grace_s: float = 30.0  # from a stop signal to the checkpoint; half for the last step
+    stop_grace_s: float = 30.0  # from a stop signal to the checkpoint, with the last step
     drain: bool = False  # SIGTERM to one node moves its ranks to a spare; the job goes on
     replace_timeout_s: float = 0.0  # the job stops if a lost node is not replaced; 0: it waits
     threads_per_rank: int = 0  # 0: cores / local ranks, at least 1

@@ -409,6 +409,7 @@ class NodeReport:
     transfers: tuple[Transfer, ...] = ()  # the long ones that are under way
     counted_step_s: float = 0.0  # the mean time of the steps in `counted_step`
     kept_min: int = -1  # the lowest of the boundaries behind `kept_max`; -1: not known
+    saved_for_move: bool = False  # all local ranks have sealed the snapshot that a swap waits for
 
     @property
     def needs_reset(self) -> str:
@@ -580,6 +581,7 @@ class Formation:
     matched_ns: int = 0  # the Unix time at which --resume-from was matched
     script_steps: int = 0  # that a script without a Session loop had reached before this start
     script_steps_s: float = 0.0  # the time that they take
+    draining: bool = False  # a node leaves as soon as this generation has a snapshot
 
     @property
     def world_size(self) -> int:
@@ -622,7 +624,6 @@ class Directive:
     full_copies: bool = False  # FLUSH: write all replicated state, not only this node's stripe
     term: int = 0  # of the elected coordinator that sends it; 0 without an election
     park: Park = Park.NO  # PAUSE, STOP_AT, STOP: the ranks park instead of ending
-    every_update: bool = False  # RUN, FLUSH: a node is about to leave, so snapshot every update
     standby: Formation | None = None  # STOP: a spare runs the set-up of its ranks in it
     keep_warm: bool = False  # STOP: a spare keeps the processes of its warm-up
     launch: str = ""  # FLUSH: whose claim on the checkpoint directory the files are written through

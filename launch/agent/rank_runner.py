@@ -336,7 +336,8 @@ class RankRunner:
             self._machine.warm_failed(group.epoch, message.why)
             self._driver.pump()
         elif isinstance(message, RankCannotPark):
-            if self._machine.report.can_park:
+            swapped = rank.moves and not self._job.config.recovery.in_place
+            if self._machine.report.can_park and not swapped:
                 self._notify("info", f"rank {rank.rank} can't roll back in place: {message.why}")
             self._machine.cannot_park(group.epoch, rank.refusal(message.why))
             self._driver.pump()
@@ -538,14 +539,14 @@ class RankRunner:
         """Pass on what the telemetry pages say about steps, loss and save requests."""
         self._machine.warming(not self.fork_server.ready)
         if self.group is not None and not self._killing:
-            if self._machine.every_update:
-                self.group.snapshot_every_update()
             self._machine.counted(self.group.counted_step, self.group.counted_step_s)
             self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
             self._machine.cost(self.group.protection_cost())
             self._machine.updated(self.group.updates())
             if self.group.parking and self.group.left_loop:
                 self._machine.cannot_park(self.group.epoch)
+            if self.group.parking and self.group.saved_for_move:
+                self._machine.ranks_saved(self.group.epoch)
             if not self.group.checked and (check := self.group.check()) is not None:
                 self.group.checked = not check.provisional
                 self._machine.checked(check)

@@ -90,6 +90,11 @@ class LocalRank:
         """Whether it is past its training loop, also by an exception."""
         return self.page[Word.PHASE] == Phase.FINISHED
 
+    @property
+    def moves(self) -> bool:
+        """Whether it was told to pause for a swap."""
+        return self.page[Word.PARK] == Park.MOVE
+
     def refusal(self, why: str) -> str:
         """Word the rank's reason against a recovery in place for the incident."""
         return f"rank {self.rank} reports that {why}"
@@ -399,10 +404,10 @@ class RankGroup:
             rank.page[Word.MTBF_S] = round(mtbf.any_s)
             rank.page[Word.NODE_MTBF_S] = round(mtbf.node_s)
 
-    def snapshot_every_update(self) -> None:
-        """Tell every rank to leave its schedule, because the generation is about to end."""
-        for rank in self.ranks:
-            rank.page[Word.EVERY_UPDATE] = 1
+    @property
+    def saved_for_move(self) -> bool:
+        """Whether every rank has sealed the snapshot that a swap waits for, or has no step left."""
+        return all(r.page[Word.SAVED_FOR_MOVE] or r.status == 0 or r.left_loop for r in self.ranks)
 
     def boundaries(self) -> tuple[int, ...]:
         """For each rank: the boundary at which it holds, or the last one it can still hold at."""

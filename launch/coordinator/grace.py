@@ -19,7 +19,7 @@ _PROBE_BYTES = 128 << 20
 
 
 class GraceCheck:
-    """Compares the time to write a checkpoint with its half of ``launch.stop_grace_s``."""
+    """Compares the time to write a checkpoint with half of ``launch.stop_grace_s``."""
 
     def __init__(self, config: FtrainConfig, directory: Path, warn: Callable[[str], None]) -> None:
         self._config = config
@@ -58,8 +58,8 @@ class GraceCheck:
             return
         self._warned = True
         self._warn(
-            f"{finding}, and after a stop signal only {self._limit_s:g} s are reserved for that"
-            f" (half of launch.stop_grace_s={2 * self._limit_s:g}): raise it and the scheduler's"
+            f"{finding}, over half of launch.stop_grace_s={2 * self._limit_s:g}, in which a stop"
+            " also has to end its step: raise it and the scheduler's"
             " grace period, or a preemption may lose the steps since the last checkpoint"
         )
 

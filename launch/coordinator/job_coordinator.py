@@ -134,7 +134,7 @@ from ftrain.launch.coordinator.steering import (
     quarantine_policy,
 )
 from ftrain.launch.coordinator.store_requests import StoreRequests
-from ftrain.launch.coordinator.time_limit import TimeLimit
+from ftrain.launch.coordinator.time_limit import CAUSE, TimeLimit
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
 from ftrain.launch.coordinator.waits import JobWaits
 from ftrain.launch.reporting.diagnosis import hardware_text
@@ -285,6 +285,7 @@ class Coordinator:
             rewinds=self._recovery.state.rewinds,
             in_place=config.recovery.in_place,
             warm_spares=WARM_SPARES.key not in config.launch.disabled_features,
+            tick_s=TICK_S,
         )
 
     def _make_incidents(self, summary: LaunchSummary) -> CheckedIncidents:
@@ -306,8 +307,13 @@ class Coordinator:
             total_steps=lambda: self._progress.total_steps,
             announce=self._notifier.announce,
             stop=partial(self._input, self._machine.receive),
-            extend=lambda left_s: self._notifier.show(self._waits.extend_stop(left_s)),
+            extend=self._extend_stop,
         )
+
+    def _extend_stop(self, left_s: float) -> None:
+        self._notifier.show(self._waits.extend_stop(left_s))
+        if self._machine.hard.stop_cause == CAUSE:  # after a signal, a kill may follow at any time
+            self._machine.extend_stop(left_s)
 
     def _make_lapses(self) -> JobLapses:
         return JobLapses(
@@ -417,6 +423,7 @@ class Coordinator:
         while True:
             await asyncio.sleep(TICK_S)
             if self._guard.resume():
+                self._machine.expect_save(self._time_limit.save_s)
                 self._input(self._driver.tick)
 
     def _follow_claims(self) -> None:
@@ -626,6 +633,7 @@ class Coordinator:
             cause=self._failed_starts.newest_cause(self._machine.hard),
             launch=self._launch,
             hangs=self._machine.hard.hangs,
+            draining=any(report.signals for report in effect.reports),
         )
         try:
             formation = await self._with_own_checkpoint(effect.in_place(formation))
@@ -872,9 +880,8 @@ class Coordinator:
         if step_s := report.step_s or report.counted_step_s:
             self._account.step_s = step_s
         # Reading a hung rank's stack may let it take another step, which does not end the hang.
-        training = (
-            self._machine.phase is Phase.RUNNING and report.epoch > self._diagnosis.hung_epoch
-        )
+        stepping = self._machine.phase in (Phase.RUNNING, Phase.PAUSING)
+        training = stepping and report.epoch > self._diagnosis.hung_epoch
         if training and report.epoch == self._machine.hard.epoch:
             self._last_step.update(report, time.monotonic_ns())
         if any(report.fleet_bytes):
@@ -889,7 +896,8 @@ class Coordinator:
 
     def _request_swap(self, node: int, epoch: int, cause: str) -> str:
         why_not: list[str] = []
-        self._input(lambda: why_not.append(self._machine.request_swap(node, epoch, cause)))
+        swap = partial(self._machine.request_swap, hung=epoch <= self._diagnosis.hung_epoch)
+        self._input(lambda: why_not.append(swap(node, epoch, cause)))
         return "".join(why_not)
 
     def _withdraw(self, versions: Collection[VersionId]) -> None:

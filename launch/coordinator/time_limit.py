@@ -22,6 +22,7 @@ CAUSE = "time limit"  # train.sbatch looks for it, as a "stop_cause" in the even
 _CHECK_EVERY_S = 0.25
 _REFRESH_EVERY_S = 60.0
 _EXIT_S = 10.0  # for the processes to exit, and the batch script to requeue
+_RANKS_EXIT_S = 5.0  # before the save.  A long grace period suggests a large state, and gives more
 _WRITES_KEPT = 3
 _STOP_S_MAX = 3600.0  # a stop that hangs must not hold the nodes for days
 
@@ -111,19 +112,30 @@ class TimeLimit:
         has_session = self._machine.phase is Phase.RUNNING and self._machine.counted_step < 0
         return has_session and self._job.config.checkpoint.enabled
 
-    def _write_s(self) -> float:
+    @property
+    def save_s(self) -> float:
+        """How long any stop needs once its step has ended; 0 if the write time is unknown."""
+        grace_s, write_s = self._job.config.launch.stop_grace_s, self._known_write_s()
+        ranks_exit_s = max(grace_s / 6, min(grace_s / 2, _RANKS_EXIT_S))
+        return write_s and ranks_exit_s + 2 * write_s + self._upload_s()
+
+    def _known_write_s(self) -> float:
         if self._writes_s:  # one stall of the file system should not count
             return statistics.median_high(self._writes_s.values())
-        return self._estimate_s() or self._job.config.launch.stop_grace_s / 2
+        return self._estimate_s()
+
+    def _write_s(self) -> float:
+        return self._known_write_s() or self._job.config.launch.stop_grace_s / 2
+
+    def _upload_s(self) -> float:
+        config, copied = self._job.config.checkpoint, self._summary.copied
+        return min(copied.took_s, config.remote_end_s) if copied and config.remote else 0.0
 
     def _lead_s(self) -> float:
         """The time to reserve for a stop.  The write may be slower, or wait for an earlier one."""
-        config, copied = self._job.config, self._summary.copied
         step_s = max((report.step_s for report in self._machine.member_reports()), default=0.0)
-        pause_s = max(config.launch.stop_grace_s / 2, step_s)
-        upload_s = copied.took_s if copied and config.checkpoint.remote else 0.0
-        upload_s = min(upload_s, config.checkpoint.remote_end_s)
-        return pause_s + 2 * self._write_s() + upload_s + _EXIT_S
+        pause_s = max(self._job.config.launch.stop_grace_s / 2, 2 * step_s)
+        return pause_s + 2 * self._write_s() + self._upload_s() + _EXIT_S
 
     def _due(self, now_s: float) -> bool:
         job, end_s = self._job, self._allocation.end_s

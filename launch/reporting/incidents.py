@@ -10,6 +10,7 @@ import msgspec
 
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.membership.protocol.effects import Incident
+from ftrain.comms.membership.protocol.pause import timeout_text
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.roster import (
     RAISED_KINDS,
@@ -83,6 +84,7 @@ class IncidentRecord:
     world_size: int = 0
     hardware: tuple[str, ...] = ()  # findings on any node, at the failure or during the recovery
     script_start: str = ""  # without a Session loop: "resumed", "started_over" or "unknown"
+    timed_out: bool = False  # it was planned, but no step ended in time to be saved
 
     @property
     def line(self) -> str:
@@ -122,6 +124,8 @@ class IncidentRecord:
             ranks = name_some([str(rank) for rank in self.new_ranks], ", ")
             how = "Recovered in place"
             path = f" Only rank{'s' * (len(self.new_ranks) > 1)} {ranks} started anew."
+        if self.timed_out and self.steps_recomputed:
+            path += f" {timeout_text(self.steps_recomputed).capitalize()}."
         known = self.samples_lost or (self.check is not None and self.check.same_data)
         samples = f", {count_text(self.samples_lost, 'sample')} lost" if known else ""
         return (
@@ -232,6 +236,7 @@ def make_record(
         new_ranks=incident.formation.new_ranks,
         fallback=incident.formation.fallback,
         rebuild=rebuild,
+        timed_out=incident.timed_out,
         world_size=incident.formation.world_size,
     )
     return record if incident.progress_known else _without_session(record, incident)

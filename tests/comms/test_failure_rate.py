@@ -99,7 +99,7 @@ def test_a_swap_and_a_stop_are_no_failures(tmp_path):
     run = Run(tmp_path)
     run.wait(HOUR)
     assert not run.job.machine.request_swap(1, run.epoch, "GPU 0 has lost NVLink 2")
-    run.job.take()
+    run.job.say(saved_for_move=True)
     assert run.job.machine.hard.incident is not None
     run.restart()
     run.wait(HOUR)

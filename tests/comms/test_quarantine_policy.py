@@ -74,10 +74,18 @@ class Steered(Job):
             self.say(*self.up)
             self.tick()
 
+    def save(self):
+        """The members pause for a swap, and take its snapshot."""
+        assert self.order is Order.PAUSE
+        self.say(saved_for_move=True)
+        assert self.order is Order.STOP
+        self.say(saved_for_move=False)
+
     def swap(self, node):
         refusal = self.machine.request_swap(node, self.machine.hard.epoch, "it is slow")
         self.take()
         if not refusal:
+            self.save()
             self.rest()
             self.go()
         return refusal
@@ -281,7 +289,7 @@ def test_a_requested_swap_is_no_failure_and_survives_the_coordinator():
     job.take()
     job.start()  # no node has heard of it
     job.say(*job.up)
-    assert job.order is Order.STOP
+    job.save()
     job.rest()
     job.run()
     assert job.effects[-1].cause == "node 1 was replaced: it is slow"
@@ -422,29 +430,12 @@ def test_a_drained_node_stays_until_there_is_a_newer_snapshot():
     job.wait(3)
     assert job.machine.phase is Phase.RUNNING
     job.wait(1)
+    job.save()
     job.rest()
     job.go()
     assert (job.state, job.directives[1].order) == (((0, 2), []), Order.STOP)
     job.train()
     assert (job.directives[1].order, job.directives[1].exit_code) == (Order.LEAVE, 75)
-
-
-@pytest.mark.parametrize("commits", [True, False])
-def test_a_drain_waits_for_a_snapshot_of_its_step_but_not_for_long(commits):
-    job = Steered(drain_ticks=3)
-    job.train()
-    job.say(step_max=50)
-    job.say(1, signals=("SIGTERM",))
-    job.wait(60)
-    assert job.machine.phase is Phase.RUNNING
-    assert all(job.directives[node].every_update for node in (0, 1))
-    if commits:
-        job.say(step_max=53, committed=VersionId(job.machine.hard.epoch, 52))
-    job.wait(1 if commits else 7)
-    assert job.machine.phase is Phase.STOPPING
-    job.rest()
-    job.go()
-    assert not job.directives[0].every_update
 
 
 def test_a_drained_spare_leaves_at_once():
@@ -469,6 +460,7 @@ def test_a_handover_that_takes_half_the_grace_period_becomes_a_stop():
     job = Steered(drain_ticks=3)
     job.say(1, signals=("SIGTERM",))
     job.wait(4)
+    job.save()
     job.rest()
     job.wait(200)
     assert job.disk.stop_cause == "SIGTERM at node 1, and no spare took over in time"

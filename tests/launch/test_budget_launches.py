@@ -3,6 +3,7 @@
 import os
 import signal
 from collections import deque
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -64,10 +65,13 @@ def test_a_drain_takes_a_snapshot_of_its_own(tmp_path):
     ) as launch:
         records = launch.run_dir / "steps" / "rank0.jsonl"
         wait_for(lambda: len(rows(records)) > 30)
-        os.kill(read_node_file(node_file_path(launch.run_dir, 1)).agent_pid, signal.SIGTERM)
+        agent = read_node_file(node_file_path(launch.run_dir, 1)).agent_pid
+        os.kill(agent, signal.SIGTERM)
         (incident,) = wait_for(lambda: launch.events("incident"))
         assert incident["cause"] == "node 1 was drained (SIGTERM)"
-        assert incident["restore"]["version"]["step"] > 20
+        assert incident["restore"]["version"]["step"] >= 30
+        assert incident["steps_recomputed"] <= 3  # the restart check may repeat one update
+        wait_for(lambda: not Path("/proc", str(agent)).exists())  # it has been dismissed
 
 
 @pytest.mark.parametrize("budget", ["0", "-0.1", "1.01", "3", "3%"])

@@ -42,7 +42,7 @@ def test_a_checkpoint_must_fit_into_half_the_grace_period(tmp_path):
     for write_s in (15.0, 16.0, 17.0):
         check.measured(write_s)
     (text,) = warnings
-    assert "took 16 s, and after a stop signal only 15 s are reserved" in text
+    assert "took 16 s, over half of launch.stop_grace_s=30," in text
 
 
 def test_the_estimate_warns_before_the_first_checkpoint(tmp_path):
@@ -75,7 +75,7 @@ def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     assert "step 3 is saved" in launch.shown
     (written,) = launch.events("written")
     assert written["data"]["seconds"] > 2
-    assert launch.shown.count("after a stop signal only 1 s are reserved") == 1
+    assert launch.shown.count("over half of launch.stop_grace_s=2,") == 1
 
 
 @pytest.mark.end_to_end

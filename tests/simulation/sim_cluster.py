@@ -57,6 +57,8 @@ from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.plan import DurableVersion, choose_restore
 
 SETTLE_TICKS_MAX = 900
+GRACE_TICKS = 400
+_FIRST_STEPS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +110,7 @@ class Cluster:
         self._armed: list[tuple[str, int]] = []  # faults that wait for their moment
         self._jobs: list[tuple[int, int, Life, Callable[[], None], Callable[[], None]]] = []
         self._job_count = 0
+        self._due: dict[VersionId, bool] = {}  # the same answer for all ranks
         self._crash_at = ""
         self._crash_ticks = 0
         self._coordinator_back = 0
@@ -199,7 +202,7 @@ class Cluster:
             max_restarts=self.options.max_restarts,
             lease_ticks=self.options.lease_ticks,
             flush_ticks=100,
-            grace_ticks=400,
+            grace_ticks=GRACE_TICKS,
             save_at_end=self.options.save_at_end,
             quarantine=self.options.quarantine,
             now_ticks=self.now + self._clock_ahead,
@@ -491,17 +494,31 @@ class Cluster:
                 if rank.epoch == self.checkers.formed:  # else its node lost its seat
                     self.reached = max(self.reached, rank.boundary)
                 self.furthest = max(self.furthest, rank.boundary)
-                node.begin_capture(rank)
+                if self._is_due(node, rank):
+                    node.begin_capture(rank)
         elif rank.boundary >= options.steps_total:
             if rank.finished_at < 0:
                 rank.finished_at = self.now
             if rank.capturing < 0 and self.now >= rank.finished_at + options.evaluate_ticks:
                 rank.alive, rank.ended = False, True
         elif 0 <= rank.stop_at <= rank.boundary:
-            if rank.capturing < 0:
+            if not node.keep_last(rank):
+                return
+            if rank.moves:
+                rank.saved = True
+            else:
                 rank.alive, rank.ended, rank.stopped = False, True, True
         elif not rank.hold or rank.stop_at > rank.boundary:
             rank.in_step = True
+
+    def _is_due(self, node: SimNode, rank: SimRank) -> bool:
+        """The first steps, the last one and those that a checkpoint awaits get a snapshot too."""
+        step, restored, options = rank.boundary, node.formation.restore.version, self.options
+        if step % options.snapshot_every == 0 or step >= options.steps_total:
+            return True
+        first = step <= (restored.step if restored else 0) + _FIRST_STEPS
+        awaited = any(one.flush and one.flush[0].version.step <= step for one in self.nodes)
+        return self._due.setdefault(VersionId(rank.epoch, step), first or awaited)
 
     # ------------------------------------------------------------------ faults
 

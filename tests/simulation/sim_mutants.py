@@ -235,7 +235,7 @@ class StopsAtTheLowestBoundary(Membership):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._save_reserve_ticks = -1_000_000  # else it would only take longer
+        self._clock.grace_ticks = 2_000_000  # else it would only take longer
 
     def _pausing(self) -> None:
         undecided = self._hard.stop_step < 0

@@ -24,9 +24,11 @@ from ftrain.comms.membership.protocol.effects import (
 from ftrain.comms.protocol.messages import (
     Formation,
     NodeReport,
+    Park,
     Phases,
     RankFailure,
     Sealed,
+    Updates,
     VersionId,
 )
 from ftrain.snapshot.protocol.custody import Custody
@@ -56,6 +58,9 @@ class SimRank:
     finished_at: int = -1  # tick at which it did its last step
     hold: bool = False
     stop_at: int = -1
+    moves: bool = False  # it holds for a swap, and does not end at `stop_at`
+    saved: bool = False  # for that swap
+    kept: int = -1  # the newest boundary that it set out to capture, or has restored
     capturing: int = -1  # slot
     killed: bool = False  # but stuck in a driver
 
@@ -113,9 +118,9 @@ class SimNode:
             case CheckHealth(number):
                 demand(not self.alive_ranks(), f"node {self.number} is checked beside its ranks")
                 self._work(lambda: self._health_checked(number))
-            case HoldRanks(epoch):
+            case HoldRanks(epoch, park):
                 for rank in self.ranks.values():
-                    rank.hold = True
+                    rank.hold, rank.moves = True, park is Park.MOVE
                 self.member.holding(epoch, [r.boundary + r.in_step for r in self.ranks.values()])
             case ReleaseRanks(_, stop_step):
                 for rank in self.ranks.values():
@@ -171,7 +176,7 @@ class SimNode:
         if formation.restore.level == "memory" and not self.cluster.restorable(version, seats):
             self.kill(rank.rank, "exception", "RuntimeError: the version is gone")
             return
-        rank.boundary = 0 if version is None else version.step
+        rank.boundary = rank.kept = 0 if version is None else version.step
 
     def _finish_captures(self, epoch: int) -> None:
         rng = self.cluster.rng
@@ -234,21 +239,32 @@ class SimNode:
         boundaries = [r.boundary for r in ranks]
         if all(b >= 0 for b in boundaries):
             newest = self.commit.newest
-            furthest = max(boundaries)
-            self.member.progress(min(boundaries), furthest, furthest, newest, 0.0, 0.0)
+            furthest, sparse = max(boundaries), self.cluster.options.snapshot_every > 1
+            kept = max(r.kept for r in ranks) if sparse else furthest
+            self.member.progress(min(boundaries), furthest, kept, newest, 0.0, 0.0)
+            self.member.updated(Updates(min(boundaries)))
         restored = self.formation.restore.version if self.formation else None
         began = restored.step if restored else 0
         if all(b > began for b in boundaries):
             self.member.ranks_stepped(epoch, Phases(stepped_ns=self.cluster.now))
+        if all(r.moves and (r.saved or r.ended or r.finished_at >= 0) for r in ranks):
+            self.member.ranks_saved(epoch)
         if all(r.ended for r in ranks):
             stopped = [r.boundary for r in ranks if r.stopped]
             self.member.ranks_done(epoch, min(stopped, default=-1))
 
     # ------------------------------------------------------------------ ranks
 
+    def keep_last(self, rank: SimRank) -> bool:
+        """The rank pauses at its boundary.  Whether its snapshot is over."""
+        if rank.kept < rank.boundary and rank.capturing < 0:
+            self.begin_capture(rank)
+            return False
+        return rank.capturing < 0
+
     def begin_capture(self, rank: SimRank) -> None:
         """A boundary was reached: capture it if there is a slot."""
-        version = VersionId(rank.epoch, rank.boundary)
+        version, rank.kept = VersionId(rank.epoch, rank.boundary), rank.boundary
         grant = self.custody.grant(rank.rank, version)
         if grant.slot >= 0:
             old = self.memory.images.get((rank.rank, grant.slot))

@@ -70,8 +70,15 @@ class ParkingNode(SimNode):
         if rank.rank not in self.waiting:
             super().begin_capture(rank)
 
+    def saves_for_move(self, rank: SimRank) -> bool:
+        """A rank takes the snapshot for a swap even if it can't park.  Whether that is over."""
+        if rank.moves and rank.rank not in self.waiting:
+            rank.saved = self.keep_last(rank)
+            return rank.saved
+        return True
+
     def park(self, rank: SimRank) -> None:
-        if self.vetoes:
+        if self.vetoes or rank.moves:
             self.member.cannot_park(rank.epoch)
         else:
             rank.alive = False
@@ -122,7 +129,8 @@ class ParkingCluster(Cluster):
             demand(not ahead, f"rank {rank.rank} parks while {ahead} wait in a collective")
             first = self._parked_at.setdefault(rank.epoch, rank.boundary)
             demand(first == rank.boundary, f"ranks park at steps {first} and {rank.boundary}")
-            node.park(rank)
+            if node.saves_for_move(rank):
+                node.park(rank)
 
     def _fault_bad_state(self, fault: Fault, node: ParkingNode) -> None:
         ranks = [r for r in node.alive_ranks() if r.boundary >= 0] if node.life.alive else []

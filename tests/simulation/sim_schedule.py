@@ -33,6 +33,7 @@ class Options:
     drain_ticks: int = -1
     warm_saves_s: float | None = None  # what a move to a warm spare saves; None: none warms up
     fan_out: int = 0  # of the snapshot managers' tree; 0: all talk to each other
+    snapshot_every: int = 1  # steps
 
     @property
     def all_nodes(self) -> int:

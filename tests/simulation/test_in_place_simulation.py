@@ -165,7 +165,9 @@ def test_no_rank_tries_to_join_after_one_has_refused():
 @pytest.mark.parametrize("point", POINTS)
 def test_a_stop_request_saves_at_every_point(point):
     first = DIES if point == "aborting" else SLOW
-    cluster = simulate_in_place(quiet(first, fault(f"stop@{point}"), save_at_end=True))
+    slow_plan = [fault("slow_disk", ticks=30)] * (point == "forming")  # or it may take no tick
+    cluster = simulate_in_place(quiet(first, *slow_plan, fault(f"stop@{point}"), save_at_end=True))
+    assert cluster.delivered[f"fault at {point}"] == 1
     assert cluster.exit_code == 75
     assert cluster.checkers.newest_saved is not None
 

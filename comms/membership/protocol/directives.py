@@ -9,7 +9,7 @@ from ftrain.comms.membership.protocol.flush import FlushRound
 from ftrain.comms.membership.protocol.records import EXIT_SAVED, MembershipHard
 from ftrain.comms.membership.protocol.roster import is_at_rest
 from ftrain.comms.membership.protocol.transitions import Phase
-from ftrain.comms.protocol.messages import Directive, Formation, NodeReport, NodeState, Order
+from ftrain.comms.protocol.messages import Directive, Formation, NodeReport, NodeState, Order, Park
 
 AS_SPARE = "it waits as a spare"
 _FOLLOWED_PACE = 10  # a directive that is followed is said again this much more rarely
@@ -88,7 +88,8 @@ def directive_of(
         return Directive(max(hard.epoch, newest), Order.STOP, reason=reason)
     if phase is Phase.PAUSING:
         order = Order.PAUSE if hard.stop_step < 0 else Order.STOP_AT
-        return Directive(hard.epoch, order, stop_step=hard.stop_step, reason=reason)
+        park = Park.MOVE if hard.leaving else Park.NO  # the script must not take a swap for its end
+        return Directive(hard.epoch, order, stop_step=hard.stop_step, reason=reason, park=park)
     if phase in (Phase.SAVING, Phase.RUNNING) and flush is not None:
         # What is to be written may wait for managers that do not know of each other yet.
         return Directive(

@@ -6,7 +6,7 @@ agent, so nothing here has to be persisted.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from ftrain.comms.protocol.messages import NodeReport, VersionId
@@ -19,7 +19,6 @@ class Drains:
     """For how long each present node has been draining."""
 
     enabled: bool
-    snapshot: VersionId | None = None  # of the step at which a member of that generation asked
     _ticks: dict[int, int] = field(default_factory=dict)
 
     def asked(self, report: NodeReport) -> bool:
@@ -34,12 +33,9 @@ class Drains:
         """One unit of logical time has passed."""
         self._ticks = {r.node: self._ticks.get(r.node, 0) + 1 for r in present if self.asked(r)}
 
-    def awaits_snapshot(self, members: Iterable[NodeReport], committed: VersionId | None) -> bool:
-        """Whether the move has to wait for a snapshot of the step at which it was requested."""
-        every_step = all(report.protection.snapshot_steps == 1 for report in members)
-        if every_step or self.snapshot is None:
-            return False
-        return (0 if committed is None else committed.step) < self.snapshot.step
+    def waited(self, nodes: Collection[int]) -> int:
+        """The ticks since the first of ``nodes`` asked; 0 if none did."""
+        return max((ticks for node, ticks in self._ticks.items() if node in nodes), default=0)
 
     def longer_than(self, ticks: int) -> list[int]:
         """The nodes that asked more than ``ticks`` ago."""

@@ -2,7 +2,7 @@
 
 The size changes only between generations, and only through a checkpoint:
 
-1. No rank is alive.  To grow, the ranks were first paused at a step boundary, as for a stop.
+1. No rank is alive.  Unless one has failed, they first paused and saved at a step boundary.
 2. The nodes that are present write the newest snapshot that they can complete, lost nodes' parts
    included (``handover.py``).
 3. The next epoch is granted with the new node ranks.  The same persisted state says that all older
@@ -12,7 +12,7 @@ The size changes only between generations, and only through a checkpoint:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -285,25 +285,25 @@ class ElasticMembership(Membership):
     def _pausing(self) -> None:
         # A script without a Session got SIGTERM, which it may ignore.
         terminated = self.counted_step >= 0 and not self._hard.ending
-        if terminated and self._waited("exit") > self._save_reserve_ticks:
+        if terminated and self._waited("exit") > self._clock.grace_ticks // 2:
             self._enter(Event.BROKEN, "the script did not exit on SIGTERM")
         else:
             super()._pausing()
 
     # ------------------------------------------------------------------ shrinking
 
-    def _watch_drains(self) -> None:
-        """Once per tick: go on without the draining nodes, if enough others stay."""
+    def _can_shrink(self) -> bool:
         usable = [r for r in self._staying() if not (r.unhealthy or self._quarantine.entry(r.node))]
-        if len(usable) < self._limits()[0] or not self._hard.snapshots:
-            super()._watch_drains()
-            return
-        self._drains.tick(r for r in self._roster.present() if r.signals)
-        leaving = set(self._drains.longer_than(self._drain_ticks)).intersection(self.members)
-        if not leaving or self._hard.ending or self._phase not in (Phase.STARTING, Phase.RUNNING):
-            return
-        if not self._any_done():
-            self._drain(sorted(leaving))
+        return len(usable) >= self._limits()[0] and self._hard.snapshots
+
+    def _can_drain(self) -> bool:
+        return self._can_shrink() or super()._can_drain()
+
+    def _needed(self, nodes: Iterable[int]) -> list[int]:
+        """A job that can shrink saves in a handover anyway, so it need not stop for a member."""
+        if self._can_shrink():
+            return [node for node in nodes if node in self._donors()]
+        return super()._needed(nodes)
 
     # ------------------------------------------------------------------ sizes that do not work
 

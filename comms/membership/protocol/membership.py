@@ -19,6 +19,8 @@ to a number that changes.
 * Once the ranks of an epoch are gone, :class:`Quarantine` decides whether a node is to blame.  A
   quarantined node loses its node rank to a spare, and may serve as a **donor** of its snapshots.
 * A step that failed because of its numbers or its batch is judged by :class:`ReplayRules` instead.
+* A stop, a swap and a resize begin with a **pause**: the ranks agree on a step boundary and take a
+  snapshot there.  ``pause.py`` limits the wait for it.
 * With ``drain_ticks`` >= 0, SIGTERM at a node asks for the same swap after that delay, and the node
   is dismissed once its snapshots are superseded.  Without a spare, the job is saved and stops.
 * If a rank has no memory for its snapshot, all later epochs run without snapshots.  The ranks then
@@ -67,6 +69,7 @@ from ftrain.comms.membership.protocol.node_ranks import (
     vacant_node_ranks,
 )
 from ftrain.comms.membership.protocol.parking import InPlace
+from ftrain.comms.membership.protocol.pause import PauseClock, has_paused
 from ftrain.comms.membership.protocol.quarantine import Quarantine, Quarantined, QuarantinePolicy
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
@@ -166,11 +169,12 @@ class Membership:
         rewinds: tuple[Rewind, ...] = (),
         in_place: bool = False,
         warm_spares: bool = False,
+        tick_s: float = 0.05,
     ) -> None:
         self._nodes = nodes
         self._max_restarts = max_restarts
         self._resend_ticks = resend_ticks
-        self._grace_ticks, self._save_reserve_ticks = grace_ticks, grace_ticks // 2
+        self._clock = PauseClock(grace_ticks, tick_s)
         self._roster = Roster(nodes + spares, lease_ticks)
         self._hard = MembershipHard.of_launch(hard, launch)
         if self._hard is not hard:
@@ -266,9 +270,10 @@ class Membership:
         self._in_place.tick()
         self._final.handover.tick()
         ending = self._phase is Phase.PAUSING or (self._hard.giving_up and self._hard.ended < 0)
+        self._clock.paused_ticks += self._phase is Phase.PAUSING
         if ending and self._hard.stop_cause:
-            self._grace_ticks -= 1
-            if self._grace_ticks < 0 and self._hard.giving_up:
+            self._clock.stop_ticks += 1
+            if self._clock.left_ticks < 0 and self._hard.giving_up:
                 why = "what memory holds could not be saved within launch.stop_grace_s"
                 self._end(*self._final.end_unsaved(self._hard, why))
         self._watch_nodes()
@@ -374,6 +379,14 @@ class Membership:
         """Store the rates, for this launch's next coordinator too."""
         self._hard = replace(self._hard, rates=rates)
 
+    def expect_save(self, save_s: float) -> None:
+        """A stop needs this long once its step has ended, so it keeps that much of its time."""
+        self._clock.save_ticks = math.ceil(save_s / self._clock.tick_s)
+
+    def extend_stop(self, left_s: float) -> None:
+        """The stop under way has this much time left, even if its grace period ends before."""
+        self._clock.allow(round(left_s / self._clock.tick_s))
+
     def request_flush(self, every: int = 0, *, kept: bool = False) -> None:
         """Ask for a durable version, or (``every`` > 0) one of the next boundary that it divides.
         Unless the wish is ``kept`` until then, it counts only if nothing is being written."""
@@ -408,28 +421,34 @@ class Membership:
         if not self._checkpoint.busy(self._reached, preempt=True):
             self.request_flush(kept=True)
 
-    def request_swap(self, node: int, epoch: int, cause: str, *, urgent: bool = False) -> str:
+    def request_swap(
+        self, node: int, epoch: int, cause: str, *, urgent: bool = False, hung: bool = False
+    ) -> str:
         """Replace a node of ``epoch`` that is slow or badly connected with a spare.
 
         Returns "" if the swap begins, else why not.  The restart does not count as a failure.
         ``urgent``: the node must not train on while its spare gets ready.
+        ``hung``: the ranks can't end their step, so there is no pause.
         """
         if epoch != self._hard.epoch:
             return f"generation {epoch} is over"
-        if self._phase not in (Phase.STARTING, Phase.RUNNING):
+        if self._phase not in (Phase.STARTING, Phase.RUNNING) and not self._pauses_to_move:
             return f"the job is {self._phase.value}"
         if node not in self.members:
             return f"node {node} has no ranks"
         if self._any_done():
             return "the job is finishing"
-        moving = self._in_place.move is not None
+        moving = self._in_place.move is not None or self._pauses_to_move
         taken = {*self._next_seats()} - {*self.members} if moving else set()
         present, refusal = [r for r in self._staying() if r.node not in taken], ""
         if not (moving and self._quarantine.entry(node)):
             refusal = self._quarantine.swap_requested(node, epoch, cause, present, self.members)
         if not refusal:
             trouble = Trouble(nodes=((node, f"was replaced: {cause}"),))
-            self._plan_move(trouble, -1 if urgent else self._quarantine.policy.spare_ticks)
+            if hung:
+                self._begin_swap(trouble, "the ranks could not reach a step boundary")
+            else:
+                self._plan_move(trouble, -1 if urgent else self._quarantine.policy.spare_ticks)
             self._advance()
         return refusal
 
@@ -484,6 +503,7 @@ class Membership:
             self._end(EXIT_FORCED, f"stopped by force: {cause}")
         elif not self._hard.stop_cause:
             self._hard = replace(self._hard, stop_cause=cause)
+            self._clock.stop_ticks = self._drains.waited(self.members)  # their time runs already
 
     # ------------------------------------------------------------------ phases
 
@@ -491,6 +511,10 @@ class Membership:
         before, self._phase = self._phase, after(self._phase, event)
         self._final.entered(before, self._phase)
         self._in_place.entered(event)
+        self._clock.paused_ticks = 0
+        if self._hard.leaving and self._phase is Phase.STOPPING:  # a failure came during the pause
+            leaving, hard = Trouble(nodes=self._hard.leaving), replace(self._hard, leaving=())
+            self._hard = begin_incident(hard, leaving, self._places, self._reached)
         if self._phase in (Phase.STOPPING, Phase.GATHERING):
             self._checkpoint.abort()
             script = self._hard.script.after(self._hard.epoch, self.member_reports())
@@ -519,6 +543,7 @@ class Membership:
 
     def _end(self, exit_code: int, reason: str) -> None:
         self._checkpoint.abort()
+        reason += saving.timeout_cost(self._hard, self._reached)
         self._hard = replace(self._hard, ended=exit_code, end_reason=reason)
         self._enter(Event.OVER, reason)
         self._emit(EndJob(exit_code, reason))
@@ -557,6 +582,8 @@ class Membership:
             self._enter(Event.BROKEN, "the ranks are being restarted; the coordinator is new")
         elif trouble or self._hard.giving_up:
             self._break(trouble)
+        elif self._hard.leaving:
+            self._enter(Event.PAUSE, "the ranks pause for a swap; the coordinator is new")
         elif len(here) == self._nodes and all(r.state in _RUNS for r in here):
             self._enter(Event.ALL_RUN, "every node runs on; the coordinator is new")
         elif len(here) == self._nodes and any(r.state in _RUNS for r in here):
@@ -728,20 +755,64 @@ class Membership:
                 self._enter(Event.ALL_STOPPED, "no rank trains" if parked else "no rank is alive")
 
     def _pausing(self) -> None:
-        """Agree on a boundary that no rank has passed, and let all ranks end there."""
+        """Agree on a boundary that no rank has passed, and let all ranks save there."""
+        reports = self.member_reports()
         if trouble := self._trouble(started=True):
             self._break(trouble)
+        elif self._hard.leaving and self._all_done() and all(r.stopped_at < 0 for r in reports):
+            self._hard = replace(self._hard, leaving=())
+            self._enter(Event.ALL_ENDED, "every rank ended before the swap")
+        elif self._pauses_to_move and self._restart_after_warm_failure():
             return
-        if self._final.saves_snapshots(self._hard) and self._grace_ticks < self._save_reserve_ticks:
-            self._enter(Event.BROKEN, "no step ended in time: saving the newest snapshot")
+        elif self._hard.leaving and all(map(has_paused, reports)):
+            self._end_pause("the ranks have saved their step")
+        elif self._pause_ticks() < 0:
+            self._hard = replace(self._hard, timed_out_at=self._reached)
+            self._in_place.cancel("no step ended in time")
+            self._end_pause("no step ended in time: saving the newest snapshot")
+        elif self._hard.stop_step < 0:
+            self._agree_on_step(reports)
+        elif self._hard.leaving:
+            self._watch_flush()
+        else:
+            self._await_exits(reports)
+
+    def _pause_ticks(self) -> float:
+        """How much longer the pause waits.  Growth alone is in no hurry."""
+        hard, clock, reports = self._hard, self._clock, self.member_reports()
+        # Without a snapshot to fall back on, nothing is gained by giving up.
+        limited = bool(hard.leaving) or self._final.saves_snapshots(hard)
+        if limited and hard.stop_cause:
+            return clock.for_stop(reports, self._committed.newest)
+        if limited and (waited := self._drains.waited(self.members)):
+            to_spare = bool(self.spares) and not hard.size.growing
+            return clock.for_drain(reports, waited, to_spare=to_spare)
+        return clock.for_swap(reports, self._committed.newest) if hard.leaving else math.inf
+
+    def _agree_on_step(self, reports: tuple[NodeReport, ...]) -> None:
+        if not all(r.pausing or r.state is NodeState.DONE for r in reports):
             return
-        reports = self.member_reports()
-        if self._hard.stop_step < 0:
-            if all(r.pausing or r.state is NodeState.DONE for r in reports):
-                reachable = [b for r in reports for b in (r.step_max, *r.boundaries)]
-                self._hard = replace(self._hard, stop_step=max(reachable))
-                self._explain(f"all ranks stop at step {self._hard.stop_step}")
+        step = max(b for r in reports for b in (r.step_max, *r.boundaries))
+        newest = self._committed.newest
+        recent = newest is not None and newest.epoch == self._hard.epoch and newest.step >= step - 1
+        if recent and self._hard.leaving and self._in_place.move is None:
+            self._end_pause("the newest step is saved")  # the next one may be a long evaluation
+        else:
+            self._hard = replace(self._hard, stop_step=step)
+            self._explain(f"all ranks stop at step {step}")
+
+    def _end_pause(self, reason: str) -> None:
+        """Stop the ranks that are left, or keep them for a move in place."""
+        hard, move = self._hard, self._in_place.move
+        if hard.ending or not hard.leaving:
+            self._hard = replace(hard, leaving=())
+            self._enter(Event.BROKEN, reason)
             return
+        self._begin_swap(Trouble(), self._in_place.fallback)
+        if move is not None and hard.formation is not None:
+            self._in_place.begin_move(move, hard.formation, hard.stop_step)
+
+    def _await_exits(self, reports: tuple[NodeReport, ...]) -> None:
         if not all(r.state is NodeState.DONE for r in reports):
             self._watch_flush()
             return
@@ -789,10 +860,31 @@ class Membership:
     def _plan_move(self, leaving: Trouble, ticks_max: int) -> None:
         """Swap nodes; with ``in_place``, once their spares are ready or after ``ticks_max``."""
         why = self._in_place.obstacle(self._hard, self._phase, self.counted_step)
-        if why or not self._in_place.enabled:
+        if self._pauses_to_move:
+            self._hard = replace(self._hard, leaving=self._all_leaving(leaving).nodes)
+        elif self._phase is not Phase.RUNNING or self.counted_step >= 0:  # nothing to save
             self._begin_swap(leaving, why)
+        elif why or not self._in_place.enabled:
+            self._pause_to_move(leaving, why)
         else:
             self._in_place.plan_move(leaving, ticks_max)
+
+    @property
+    def _pauses_to_move(self) -> bool:
+        return self._phase is Phase.PAUSING and bool(self._hard.leaving) and not self._hard.ending
+
+    def _all_leaving(self, more: Trouble) -> Trouble:
+        move = self._in_place.move
+        planned = move.leaving if move is not None else Trouble()
+        return planned.joined(Trouble(nodes=self._hard.leaving)).joined(more)
+
+    def _pause_to_move(self, leaving: Trouble, fallback: str) -> None:
+        """Have the ranks save their step.  ``fallback``: why they can't be kept after that."""
+        leaving = self._all_leaving(leaving)
+        if fallback:
+            self._in_place.cancel(fallback)
+        self._hard = replace(self._hard, leaving=leaving.nodes)
+        self._enter(Event.PAUSE, f"pausing at a step boundary: {leaving.describe(self._places)}")
 
     def _next_seats(self) -> tuple[int, ...]:
         admitted = self._roster.reports(self._quarantine.admitted(self._staying()))
@@ -809,9 +901,7 @@ class Membership:
             if seats == self.members or self._any_done():
                 in_place.cancel("")
             elif (why := in_place.due_move(formation, seats, staying, self._reached)) is not None:
-                self._begin_swap(move.leaving, why)
-                if not why:
-                    in_place.begin_move(move, formation)
+                self._pause_to_move(move.leaving, why)
         return self._phase is not Phase.RUNNING
 
     def _restart_after_warm_failure(self) -> bool:
@@ -842,7 +932,8 @@ class Membership:
     # ------------------------------------------------------------------ failures
 
     def _trouble(self, *, started: bool) -> Trouble:
-        return self._roster.trouble(self._places, self._hard.epoch, started=started)
+        parks = bool(self._hard.leaving)
+        return self._roster.trouble(self._places, self._hard.epoch, started=started, parks=parks)
 
     def _break(self, trouble: Trouble) -> None:
         cause = trouble.describe(self._places)
@@ -879,8 +970,8 @@ class Membership:
         hard = self._hard
         if hard.incident is not None and hard.formation is not None:
             closed = close_incident(hard.incident, hard.formation, self.member_reports())
-            self._emit(closed)
-            self._hard = replace(hard, incident=None)
+            self._emit(replace(closed, timed_out=hard.timed_out_at >= 0))
+            self._hard = replace(hard, incident=None, timed_out_at=-1)
 
     # ------------------------------------------------------------------ replays
 
@@ -983,8 +1074,8 @@ class Membership:
         return self._quarantine.await_resets(nodes, self._staying(), self._nodes, explain=explain)
 
     def _begin_swap(self, trouble: Trouble, fallback: str = "") -> None:
-        hard, move = end_on_purpose(self._hard, self._committed.newest), self._in_place.move
-        trouble = move.leaving.joined(trouble) if move else trouble
+        trouble = self._all_leaving(trouble)
+        hard = replace(end_on_purpose(self._hard, self._committed.newest), leaving=())
         self._in_place.cancel(fallback)
         step = max(self._reached, self.counted_step)
         self._hard = begin_incident(hard, trouble, self._places, step)
@@ -994,7 +1085,7 @@ class Membership:
     def _stop_limit(self) -> tuple[int, str]:
         """The ticks that killed ranks have to exit, and the setting."""
         limit = self._quarantine.policy.stop_ticks, "detection.stop_timeout_s"
-        before_save = self._save_reserve_ticks // 2, "launch.stop_grace_s"  # it needs the rest
+        before_save = self._clock.kill_ticks, "launch.stop_grace_s"  # it needs the rest
         return min(limit, before_save) if self._hard.ending else limit
 
     def _watch_nodes(self) -> None:
@@ -1034,52 +1125,51 @@ class Membership:
             return False
         return report.state in AT_REST and is_dispensable(report, self._committed.newest)
 
-    @property
-    def _drain_requested(self) -> bool:
-        """Whether a member has asked to leave in this generation."""
-        return self._drains.snapshot is not None and self._drains.snapshot.epoch == self._hard.epoch
-
     def _watch_drains(self) -> None:
-        """Once per tick: move the ranks of draining nodes to spares, or else stop the job."""
+        """Once per tick: move the ranks of draining nodes elsewhere, or else stop the job."""
         self._drains.tick(r for r in self._roster.present() if r.signals)
         if not self._drains.longer_than(0):
             return
-        hard, members = self._hard, set(self.members)
-        if hard.ending or self._phase in (Phase.RECOVERING, Phase.FINISHED):
+        if self._hard.ending or self._phase in (Phase.RECOVERING, Phase.FINISHED):
             return
-        donors = (
-            hard.formation.donors if hard.formation and self._phase is not Phase.RUNNING else ()
-        )
-        needed = {*members, *(donor.node for donor in donors)}
-        if hard.formation is None:  # it is not known yet who has to donate
-            needed.update(hard.seats)
-        if late := [n for n in self._drains.longer_than(self._save_reserve_ticks) if n in needed]:
+        if late := self._needed(self._drains.longer_than(self._clock.usable_ticks)):
             self._ask_stop(f"{DRAIN_SIGNAL} at node {late[0]}, and no spare took over in time")
             return
-        if members.intersection(self._drains.longer_than(0)) and not self._drain_requested:
-            self._drains.snapshot = VersionId(hard.epoch, self._reached)
+        members = set(self.members)
         leaving = [n for n in self._drains.longer_than(self._drain_ticks) if n in members]
         if not leaving:
             return
-        staying, wanted = self._staying(), len(members.intersection(self._drains.longer_than(0)))
-        reserves = [e for e in self._quarantine.reserves(staying, 0) if e.node not in members]
-        spares = len(self._quarantine.spares(staying, members)) + len(reserves)
-        awaited = (
-            self._phase is Phase.RUNNING
-            and self._drains.awaits_snapshot(self.member_reports(), self._committed.newest)
-            and members.isdisjoint(self._drains.longer_than(self._save_reserve_ticks // 3))
-        )
-        if spares < wanted or self.counted_step >= 0 or not hard.snapshots:  # nothing to hand over
+        trains = self._phase in (Phase.STARTING, Phase.RUNNING) or self._pauses_to_move
+        if not self._can_drain():
             if not self._roster.unheard():
                 self._ask_stop(f"{DRAIN_SIGNAL} at node {leaving[0]}")
-        elif self._phase in (Phase.STARTING, Phase.RUNNING) and not (self._any_done() or awaited):
-            self._drain(leaving)
+        elif trains and not self._any_done():
+            why = f"was drained ({DRAIN_SIGNAL})"
+            trouble = Trouble(nodes=tuple((node, why) for node in leaving))
+            self._plan_move(trouble, self._clock.grace_ticks // 4)  # for the spares' set-up
 
-    def _drain(self, leaving: Iterable[int]) -> None:
-        """Plan a move off ``leaving``; the spares' set-up gets half of the time to take over."""
-        why = f"was drained ({DRAIN_SIGNAL})"
-        trouble = Trouble(nodes=tuple((node, why) for node in leaving))
-        self._plan_move(trouble, self._save_reserve_ticks // 2)
+    def _needed(self, nodes: Iterable[int]) -> list[int]:
+        """The nodes among ``nodes`` that the job still depends on."""
+        hard, needed = self._hard, set(self.members)
+        if hard.formation is None:  # it is not known yet who has to donate
+            needed.update(hard.seats)
+        needed.update(self._donors())
+        return [node for node in nodes if node in needed]
+
+    def _donors(self) -> list[int]:
+        """The nodes whose snapshots the new ranks may still have to read."""
+        formation = self._hard.formation
+        if formation is None or self._phase in (Phase.RUNNING, Phase.PAUSING):
+            return []
+        return [donor.node for donor in formation.donors]
+
+    def _can_drain(self) -> bool:
+        """Whether there is a spare for each draining member, and a snapshot to give it."""
+        staying, members = self._staying(), set(self.members)
+        reserves = [e for e in self._quarantine.reserves(staying, 0) if e.node not in members]
+        spares = len(self._quarantine.spares(staying, members)) + len(reserves)
+        wanted = len(members.intersection(self._drains.longer_than(0)))
+        return spares >= wanted and self.counted_step < 0 and self._hard.snapshots
 
     # ------------------------------------------------------------------ durable versions
 
@@ -1219,9 +1309,9 @@ class Membership:
             restore = phase_waits.for_restore(behind, formation.restore) if formation else None
             yield restore or phase_waits.for_start(behind, forming=phase is Phase.FORMING)
         elif phase is Phase.PAUSING:
-            limited = self._hard.stop_cause and self._final.saves_snapshots(self._hard)
-            left_s = (self._grace_ticks - self._save_reserve_ticks) * tick_s
-            yield phase_waits.for_pause(busy, left_s if limited else None)
+            moving = bool(self._hard.leaving)
+            busy = [r.node for r in reports if not has_paused(r)] if moving else busy
+            yield phase_waits.for_pause(busy, self._pause_ticks() * tick_s, exits=not moving)
         elif phase is Phase.SAVING:
             yield save or Wait("save", "the checkpoint directory to be read")
         elif running and save and not busy:
@@ -1246,8 +1336,6 @@ class Membership:
         aside = for_spares(directive, self._hard, reports)
         if self._in_place.parking is not None and directive.order is Order.STOP:
             directive = self._in_place.parking.directive(self._reason)
-        if self._drain_requested and directive.order in (Order.RUN, Order.FLUSH):
-            directive = replace(directive, every_update=True)
         answered = flush.answered if flush is not None else set()
         obeying = set(self._writers) if directive.order is Order.FLUSH else members
         told = [

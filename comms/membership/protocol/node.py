@@ -175,6 +175,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "kept_max": 0,
         "kept_min": -1,
         "pausing": False,
+        "saved_for_move": False,
         "boundaries": (),
         "stopped_at": -1,
         "can_park": False,
@@ -226,7 +227,6 @@ class NodeMember:
         self._wanted = Directive(0, Order.RUN)
         self._formation: Formation | None = None
         self._holding = False  # HoldRanks was asked for in this epoch
-        self._every_update_epoch = -1  # in which every update is to have a snapshot
         self._stop_step = -1  # ReleaseRanks was asked for, with this boundary
         self._waiting: set[int] = set()  # ranks that have reported a failure and are alive
         self._lost: RankFailure | None = None  # of a parked rank
@@ -268,11 +268,6 @@ class NodeMember:
         return self._report
 
     @property
-    def every_update(self) -> bool:
-        """Whether the ranks are to take a snapshot after every update, whatever their schedule."""
-        return self._every_update_epoch == self._epoch
-
-    @property
     def leaving(self) -> bool:
         """Whether it is known that this agent will start no more ranks."""
         return self._abandoned or self._wanted.order is Order.FINISH or bool(self._report.signals)
@@ -297,8 +292,6 @@ class NodeMember:
             return
         if message.formation is not None and message.epoch == self._epoch:
             self._update_peers(message.formation)
-        if message.every_update:
-            self._every_update_epoch = message.epoch
         if message.order is Order.FLUSH:
             self._ask_flush(message)
         elif message.order is Order.LEAVE:
@@ -596,6 +589,11 @@ class NodeMember:
         """The ranks were told to hold, and then hold, or will hold, at these boundaries."""
         if epoch == self._epoch and self._phase in _AT_WORK and self._holding:
             self._tell_now(pausing=True, boundaries=tuple(boundaries))
+
+    def ranks_saved(self, epoch: int) -> None:
+        """Every local rank has completed the snapshot that a swap waits for."""
+        if epoch == self._epoch and self._holding:
+            self._tell_now(saved_for_move=True)
 
     def progress(
         self,

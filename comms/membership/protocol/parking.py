@@ -35,6 +35,7 @@ _OF_ONE_RANK = (
     *(FailureKind.CUDA, FailureKind.CUDA_OOM),
 )
 _NEW_COORDINATOR = "the coordinator was replaced"
+_FAILED_MEANWHILE = "a rank or node failed meanwhile"
 _TOO_SLOW = "the ranks did not reach a step boundary within detection.stop_timeout_s"
 
 
@@ -52,7 +53,7 @@ class Parking:
         """Take the reports of the nodes that may run ranks; returns whether parking can go on."""
         members = self._members(reports)
         if len(members) < len(self.formation.places):
-            self.obstacle = self._refusal(reports) or "a rank or node failed meanwhile"
+            self.obstacle = self._refusal(reports) or _FAILED_MEANWHILE
         elif self.ticks_left < 0:
             self.obstacle = _TOO_SLOW
         elif self.stop_step < 0 and all(report.pausing for report in members):
@@ -150,6 +151,11 @@ class InPlace:
         usable = self.enabled and not (self._refused or self._policy.health_checks)
         return usable and self._warm_spares
 
+    @property
+    def fallback(self) -> str:
+        """Why the current recovery is not in place; "" if nothing has ruled that out."""
+        return self._fallback
+
     def tick(self) -> None:
         """One unit of logical time has passed."""
         for attempt in (self.parking, self.move):
@@ -162,7 +168,7 @@ class InPlace:
 
     def entered(self, event: Event) -> None:
         """The phase has changed.  Parking outlasts only the way to the next start."""
-        if event not in (Event.ALL_STOPPED, Event.COMPLETE, Event.FORMED):
+        if event not in (Event.PAUSE, Event.ALL_STOPPED, Event.COMPLETE, Event.FORMED):
             self.cancel("" if event is Event.ALL_RUN else self._fallback)
 
     def obstacle(self, hard: MembershipHard, phase: Phase, counted_step: int) -> str:
@@ -181,8 +187,8 @@ class InPlace:
     ) -> None:
         """The generation has failed in ``phase``: begin parking if that is possible."""
         if phase not in (Phase.STARTING, Phase.RUNNING):
-            recovering = phase is Phase.RECOVERING
-            self._fallback = _NEW_COORDINATOR if recovering else "the ranks were not training"
+            reasons = {Phase.RECOVERING: _NEW_COORDINATOR, Phase.PAUSING: _FAILED_MEANWHILE}
+            self._fallback = reasons.get(phase, "the ranks were not training")
             return
         self._fallback = self.obstacle(hard, phase, counted_step)
         if hard.formation is None or self._policy.health_checks:
@@ -295,6 +301,7 @@ class InPlace:
         self.move.expect(running, places_of(reports[node] for node in seats), step)
         return self.move.problem(staying) or ("" if self.move.is_due(staying) else None)
 
-    def begin_move(self, move: Move, running: Formation) -> None:
-        """Park the ranks for a move that is due."""
-        self.parking, self.move = Parking(running, self._policy.stop_ticks, Park.MOVE), move
+    def begin_move(self, move: Move, running: Formation, stop_step: int = -1) -> None:
+        """Keep the ranks, which have paused at ``stop_step``, for a move that is due."""
+        self.parking = Parking(running, self._policy.stop_ticks, Park.MOVE, stop_step)
+        self.move = move

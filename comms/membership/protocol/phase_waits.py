@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
 
 from ftrain.comms.membership.protocol.flush import CheckpointCommit
@@ -57,10 +58,10 @@ def _transfers(reports: Iterable[NodeReport], kind: TransferKind) -> dict[int, T
     return {r.node: one for r in reports for one in r.transfers if one.kind == kind}
 
 
-def for_pause(busy: Collection[int], left_s: float | None) -> Wait:
-    """The nodes that were asked to stop.  After ``left_s``, the newest snapshot is saved."""
-    what = f"the ranks on {name_nodes(busy)} to finish their step and exit"
-    if left_s is None:
+def for_pause(busy: Collection[int], left_s: float | None, *, exits: bool = True) -> Wait:
+    """The nodes that were asked to pause.  After ``left_s``, the newest snapshot is used."""
+    what = f"the ranks on {name_nodes(busy)} to finish their step and {'exit' if exits else 'save'}"
+    if left_s is None or math.isinf(left_s):
         return Wait("pause", what)
     return Wait("pause", what, left_s, "launch.stop_grace_s")
 

@@ -97,6 +97,8 @@ class MembershipHard:
     giving_up: str = ""  # no restart helps, and why: what memory holds is being saved
     give_up_code: int = EXIT_FAILED  # the exit code then
     stop_step: int = -1  # the boundary that ranks of `epoch` end at
+    leaving: tuple[tuple[int, str], ...] = ()  # the ranks pause to replace these nodes, and why
+    timed_out_at: int = -1  # the boundary that they had reached when a pause gave up
     incident: OpenIncident | None = None
     ended: int = -1  # exit code, once the job is over
     end_reason: str = ""

@@ -320,8 +320,13 @@ class Roster:
         known = entry.gone_incarnation >= place.incarnation
         return f"was lost: {entry.gone_cause if known else 'its agent was restarted'}"
 
-    def trouble(self, places: tuple[NodePlace, ...], epoch: int, *, started: bool) -> Trouble:
-        """What keeps ``places`` from running ``epoch``; ``started``: each was in it already."""
+    def trouble(
+        self, places: tuple[NodePlace, ...], epoch: int, *, started: bool, parks: bool = False
+    ) -> Trouble:
+        """What keeps ``places`` from running ``epoch``.
+
+        ``started``: each was in it already.  ``parks``: their ranks were told to park.
+        """
         failures: list[RankFailure] = []
         nodes: list[tuple[int, str]] = []
         for place in places:
@@ -333,6 +338,8 @@ class Roster:
             if report.epoch == epoch:
                 failures += report.failures
             fault = _place_fault(place, report, epoch, started=started)
+            if parks and report.epoch == epoch and report.state is NodeState.PARKED:
+                fault = ""
             if report.incarnation != place.incarnation:
                 fault = self._replaced(place)
             if fault:

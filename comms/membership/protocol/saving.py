@@ -14,6 +14,7 @@ from ftrain.comms.membership.protocol.handover import (
     HandoverState,
     holders_of,
 )
+from ftrain.comms.membership.protocol.pause import timeout_text
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_SAVED, MembershipHard
 from ftrain.comms.membership.protocol.roster import name_nodes, name_some
 from ftrain.comms.membership.protocol.transitions import Event, Phase
@@ -274,6 +275,12 @@ def saved_end(hard: MembershipHard, step: int, *, before: bool) -> str:
     if before:
         return f"stopped ({hard.stop_cause}): step {step} was saved before"
     return f"stopped ({hard.stop_cause}) with step {step} saved"
+
+
+def timeout_cost(hard: MembershipHard, reached: int) -> str:
+    """What to add to a job's last message if its pause has timed out and steps are lost."""
+    lost = max(hard.timed_out_at, reached) - (hard.durable.step if hard.durable else 0)
+    return f"; {timeout_text(lost)}" if hard.timed_out_at >= 0 and lost > 0 else ""
 
 
 def next_launch(durable: VersionId | None) -> str:

@@ -18,7 +18,7 @@ class Phase(StrEnum):
     STARTING = "starting"  # ranks start and restore; no step is done everywhere
     RUNNING = "running"  # every rank has done a step
     STOPPING = "stopping"  # every rank is being ended
-    PAUSING = "pausing"  # a graceful stop: ranks agree on a last boundary and end there
+    PAUSING = "pausing"  # for a stop, swap or resize: ranks agree on a boundary and save there
     SAVING = "saving"  # the last version goes to the durable level
     FINISHED = "finished"  # the job is over; nodes are told to finish
 
@@ -38,6 +38,7 @@ class Event(StrEnum):
     ALL_ENDED = "every rank ended by itself"
     ENDED = "all ranks stopped at the agreed step"
     REFUSED = "the final checkpoint can't be written"
+    PAUSE = "a node is to be replaced"
     RESIZE = "the number of nodes is to change"
     SAVED = "what can be saved is saved, and the job goes on"
     OVER = "the job is over"
@@ -48,6 +49,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
         Phase.RECOVERING: {
             Event.ALL_RUN: Phase.RUNNING,
             Event.SOME_RUN: Phase.STARTING,
+            Event.PAUSE: Phase.PAUSING,
             Event.BROKEN: Phase.STOPPING,
             Event.OVER: Phase.FINISHED,
         },
@@ -75,6 +77,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
         Phase.RUNNING: {
             Event.BROKEN: Phase.STOPPING,
             Event.STOP_ASKED: Phase.PAUSING,
+            Event.PAUSE: Phase.PAUSING,
             Event.RESIZE: Phase.PAUSING,
             Event.OVER: Phase.FINISHED,
         },

@@ -20,7 +20,6 @@ class Pacer:
         self.every = config.snapshot.fixed_steps  # the snapshot interval in force, in steps
         self.schedule: Schedule | None = None  # in force; it changes only between optimizer updates
         self.next_is_due = True  # every update gets a snapshot
-        self.every_update = False  # whatever the schedule says
         self.requested = False  # the next update gets a snapshot
         self.timetable = Timetable()
         self.parity_wait_s = 0.0  # in all
@@ -49,7 +48,7 @@ class Pacer:
 
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
-        forced = last or self.every_update or self.requested
+        forced = last or self.requested
         self.requested = False
         if self.may_wait:
             self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
@@ -63,7 +62,7 @@ class Pacer:
         self._lag_unchecked = not (last or copied_step_s)
         due = self._is_due(step, copied_step_s)
         if self._previous is not None and step > self._previous:
-            self.next_is_due = self.every_update or self.every <= step - self._previous
+            self.next_is_due = self.every <= step - self._previous
         self._previous = step
         self._quiet_steps = range(step + 1, self._next_event(step))
         return due or forced

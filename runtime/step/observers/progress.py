@@ -31,6 +31,9 @@ class _ProgressObserver(StepObserver):
         stop_counting()  # its global hooks would prevent the trial step that sizes optimizer state
         STOPS.loop_started(self._page)
         self._grace_s = self._generation.environment.config.launch.stop_grace_s
+        context = self._generation.environment.context
+        if context is not None and context.formation.draining:
+            self._generation.backend.request_snapshot()
 
     def before_batch(self) -> None:
         self._page[Word.LOADING_SINCE_NS] = time.monotonic_ns()
@@ -62,10 +65,6 @@ class _ProgressObserver(StepObserver):
 
     def body_ended(self) -> None:
         self._lifecycle.set_phase(Phase.BOUNDARY)
-
-    def step_counted(self) -> None:
-        if isinstance(backend := self._generation.backend, SnapshotBackend):
-            backend.pacer.every_update = bool(self._page[Word.EVERY_UPDATE])
 
     def step_ended(self, now_ns: int, collectives: int) -> None:
         page = self._page

@@ -6,6 +6,7 @@ and the agent gives them the next generation or kills them.
 
 With ``recovery.in_place`` ranks also park so that some can be replaced: for a
 planned move after a snapshot, and after a failure at the end of a discarded step.
+A planned move takes that snapshot in any job.  A rank that can't park then waits to be killed.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class RollbackControl(ObservedSteps, Protocol):
     def close_generation(self) -> None: ...
     def open_generation(self, environment: RankEnvironment) -> None: ...
     def start(self) -> None: ...
+    def keep_update(self) -> None: ...
 
 
 def _members(part: str, names: str) -> Iterator[property]:
@@ -157,6 +159,8 @@ class Rollback:
             call()
         stop_step = -1 if self._reason is Park.ABORT else self._wait_for_stop_step()
         reason = self._reason
+        if reason is Park.MOVE and not self._saves_for_move(stop_step, last=last):
+            return False
         if why := self.obstacle(regroup=reason is not Park.ROLLBACK):
             launcher.restart(why)
         if self.requested and reason is not Park.ROLLBACK:
@@ -168,6 +172,24 @@ class Rollback:
         if stop_step != step and (stop_step < step or last):
             launcher.restart("the ranks did not reach the same step")
         return stop_step == step
+
+    def _saves_for_move(self, stop_step: int, *, last: bool) -> bool:
+        """Snapshot the first update from the agreed boundary on, even if this rank can't park.
+
+        Returns False if another step has to come first.
+        """
+        lifecycle, page = self._lifecycle, self._lifecycle.generation.page
+        if page[Word.SAVED_FOR_MOVE] or self.requested:
+            return True
+        if self._run.step < stop_step and not last:
+            return False
+        if not (lifecycle.stepped or last):
+            lifecycle.keep_update()  # in case the accumulation outlasts the wait
+            return False
+        lifecycle.keep_last()
+        lifecycle.generation.backend.finish()
+        page[Word.SAVED_FOR_MOVE] = 1
+        return True
 
     def can_return_to(self, step: int) -> bool:
         """Whether :meth:`return_to` is exact now, for the snapshot of boundary ``step``."""

@@ -60,11 +60,11 @@ def test_remembering_the_next_event_changes_no_decision(seed):
             status = ScheduleStatus(news[0])
         elif rng.random() < 0.04:
             status = replace(status, checkpoint_step=rng.choice([-1, -1, step + 5]))
-        every_update, decisions = rng.random() < 0.02, []
+        requested, decisions = rng.random() < 0.02, []
         remembered += step in pacers[0]._quiet_steps
         for pacer in pacers:
             pacer.client.schedules.extend(news)
-            pacer.client.schedule_status, pacer.every_update = status, every_update
+            pacer.client.schedule_status, pacer.requested = status, requested
             due = pacer.at_boundary(step, last=False, copied_step_s=0.0)
             decisions.append((due, pacer.schedule, pacer.every, due and pacer.next_is_due))
         assert decisions[0] == decisions[1]
