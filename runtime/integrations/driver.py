@@ -48,6 +48,7 @@ from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.step.accumulation import accumulation_of
 from ftrain.runtime.step.epochs import Rewind
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.loop_end import LoopEnd
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
 _STEPS_KEPT = 16  # a non-finite update is found a few steps later at most
@@ -647,14 +648,13 @@ class StepDriver:
                 f"so the run is saved at step {kept}: to save all steps, exit at the end of a "
                 "step, or set the trainer's stop flag"
             )
-            lifecycle.leave()
-            return
-        if self._step_done:
-            if epoch_done:  # no limit has ended the run, so any launch continues it
+        else:
+            if epoch_done and lifecycle.updated:  # without limits, any launch continues the run
                 self._ended = {"limits": None, "epoch_done": True, "paused": False, "before": None}
-            self._end_step()
-        lifecycle.abandon_step()
-        lifecycle.keep_update()
+            if self._loss is not None:
+                self._session.log(loss=self._loss)
+            LoopEnd(lifecycle).script_done(SystemExit(0), in_loop=True)
+        lifecycle.close()  # the other ranks may train on, and would join no further collective
 
     def close(self) -> None:
         """The training call is returning or raising."""
