@@ -53,6 +53,8 @@ class Campaign:
         self._chance = random.Random(plan.seed)
         self._options = self.features.options()
         self._arguments = [*self.features.arguments(), f"--workers={self.features.workers}"]
+        if self.features.far_apart:
+            self._arguments.append("--step-s=0.003")
         self._hosts = self.features.nodes + self.features.spares if self.features.etcd else 1
         self._launches = {}  # by host: the launch, when it began, and the stack that ends it
         self._lasting = []  # the deadline, the injection, and the function that ends it
@@ -106,6 +108,8 @@ class Campaign:
     def _advanced(self, tier, since_s):
         features = self.features
         if tier == "checkpoint" and not features.checkpoints:
+            return True
+        if tier == "parity" and not features.snapshots:  # its rounds are minutes apart
             return True
         if tier == "parity":
             nodes = len(self.events("formation")[-1]["formation"]["places"])

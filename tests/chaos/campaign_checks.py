@@ -6,6 +6,7 @@ import re
 import signal
 
 import pytest
+from campaign_losses import losses
 from launching import rows
 
 TIERS = ("snapshot", "parity", "checkpoint")
@@ -79,6 +80,8 @@ def check_campaign(campaign, plain_weights):
     for incident in campaign.events("incident"):
         _check_blame(campaign, incident)
         _check_duration(campaign, incident)
+    for loss in losses(campaign) if features.far_apart else ():
+        assert loss.resumed >= loss.oldest, f"{loss}, instead of {loss.oldest} or later"
     for audit in campaign.events("audit"):
         assert audit["data"]["outcome"] in ("equal", "refused"), audit["text"]
     for lapse in campaign.events("lapse"):

@@ -25,6 +25,7 @@ parser.add_argument("--update-steps", type=int, default=1)
 parser.add_argument("--global-batches", type=int, default=0, help="of an elastic job's step")
 parser.add_argument("--poison", type=int, default=-1, help="the step with a NaN batch")
 parser.add_argument("--workers", type=int, default=0)
+parser.add_argument("--step-s", type=float, default=0.07)
 args = parser.parse_args()
 
 dist.init_process_group("gloo")
@@ -103,7 +104,7 @@ def train():
             break
         if step == args.poison and rank == world - 1:
             x = x * float("nan")
-        time.sleep(0.07 / step_batches)
+        time.sleep(args.step_s / step_batches)
         session.log(loss=backward(x, y, session.accumulate))
         if not session.accumulating:
             update(step)

@@ -2,10 +2,10 @@
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 EVALUATE_EVERY = 6  # steps; a run ends at a multiple of it
-POISON_STEP = 21
+POISON_STEP, FAR_POISON_STEP = 21, 351
 
 
 @dataclass(frozen=True)
@@ -23,10 +23,11 @@ class Features:
     in_place: bool = False
     lean: bool = False
     parity: int = 1
-    snapshots: str = "every_steps=3"
+    snapshots: str = "every_steps=3"  # "": the schedule of a job that fails once a week
     checkpoints: str = "every_steps=10"  # "": only at a stop and at the end
     patient: bool = True  # False: timeouts that a stopped process exceeds, as may a busy machine
     stops_early: bool = True  # False: it is stopped, and a new launch reaches its total_steps
+    far_apart: bool = False  # steps are short, and hundreds of them lie between two snapshots
 
     @property
     def world_size(self):
@@ -50,10 +51,10 @@ class Features:
             "launch.last_call_s=0.5",
             "launch.stop_grace_s=90",
             "events.progress_every_s=0.25",
-            f"launch.drain={self.spares > 0}",
+            f"launch.drain={self.spares > 0 or (self.far_apart and self.elastic)}",
             f"launch.global_accumulation={self.global_batches}",
             f"recovery.in_place={self.in_place}",
-            f"snapshot.{self.snapshots}",
+            f"snapshot.{self.snapshots}" if self.snapshots else "checkpoint.mtbf_s=604800",
             f"snapshot.parity={self.parity}",
             f"snapshot.lean={'always' if self.lean else 'auto'}",
             f"numerics.skips_max={10 * self.poison}",
@@ -64,12 +65,13 @@ class Features:
 
     def arguments(self):
         """Those of the script on which its weights depend."""
+        poison_step = FAR_POISON_STEP if self.far_apart else POISON_STEP
         return (
             f"--evaluate-every={EVALUATE_EVERY}",
             f"--fsdp={self.fsdp:d}",
             f"--update-steps={self.update_steps}",
             f"--global-batches={self.global_batches}",
-            f"--poison={POISON_STEP if self.poison else -1}",
+            f"--poison={poison_step if self.poison else -1}",
         )
 
 
@@ -136,7 +138,35 @@ def draw(seed):
     # A host that is launched again after the others have finished would wait for them.
     last = chance.choice(common + of_node + ([] if features.etcd else of_launch))
     faults.append(fault(last, "end" if last[0] == "rank" else chance.choice(["end", "save"])))
-    return Plan(features, tuple(faults), seed)
+    plan = Plan(features, tuple(faults), seed)
+    return _far_apart(plan, chance) if seed % 3 == 1 else plan
+
+
+def _far_apart(plan, chance):
+    """The plan with snapshots hundreds of steps apart, and with more events that are planned."""
+    snapshots, checkpoints = chance.choice(
+        [("every_steps=200", ""), ("every_steps=200", "every_steps=400"), ("", "every_s=6")]
+    )
+    features = replace(
+        plan.features,
+        far_apart=True,
+        snapshots=snapshots,
+        checkpoints=checkpoints,
+        audit_steps=50 * plan.features.audit_steps,  # each audit takes a snapshot
+    )
+    planned = [Fault("launcher", "TERM")]
+    if features.spares or features.elastic:
+        planned.append(Fault("agent", "TERM"))
+    faults = list(plan.faults)
+    for fault in planned:
+        faults.insert(chance.randint(1, 6), fault)
+    later = [
+        replace(fault, delay_s=round(chance.uniform(0, 4), 2))
+        if fault.moment == "training"
+        else fault
+        for fault in faults
+    ]
+    return Plan(features, tuple(later), plan.seed)
 
 
 def _draw_features(chance):

@@ -15,6 +15,7 @@ from dataclasses import replace
 import pytest
 from campaign import JOB, Campaign
 from campaign_checks import check_campaign
+from campaign_losses import losses
 from campaign_plans import Fault, Features, Plan, draw
 
 pytestmark = [pytest.mark.end_to_end, pytest.mark.waits, pytest.mark.timeout(600)]
@@ -49,6 +50,7 @@ def survive(tmp_path, plain_weights, monkeypatch):
     def run(plan):
         print(f"\nseed {plan.seed}: {plan.features}")
         campaign = Campaign(tmp_path, plan).run()
+        print(*losses(campaign), sep="\n")
         check_campaign(campaign, plain_weights)
         checks = Counter(incident["check"] for incident in campaign.events("incident"))
         print(f"{len(campaign.injections)} faults, {campaign.saved_step} steps, {dict(checks)}")
@@ -63,8 +65,10 @@ def survive(tmp_path, plain_weights, monkeypatch):
         (0, {"spares": 1, "in_place": True, "update_steps": 2}),
         (3, {"etcd": True, "fsdp": True, "lean": True}),
         (5, {"elastic": True, "node_ranks": 2, "stops_early": False}),
+        (7, {"far_apart": True, "spares": 1, "poison": True}),
+        (13, {"far_apart": True, "elastic": True}),
     ],
-    ids=["in_place", "etcd", "elastic"],
+    ids=["in_place", "etcd", "elastic", "far_apart", "far_apart_elastic"],
 )
 def test_a_few_seeds(survive, seed, features):
     plan = draw(seed)
