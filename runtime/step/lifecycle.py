@@ -294,6 +294,7 @@ class StepLifecycle:
         and its loop continues at the restored step once all ranks have reached one boundary.
         """
         if not self.rollback.request(error):
+            self.drop_boundary()  # or the loop that the error ends would try to save it
             self._wait_for_origin(error)
             raise error
 
