@@ -65,6 +65,17 @@ def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp
     assert all(row in true for row in logged)
 
 
+@pytest.mark.end_to_end
+def test_a_drain_saves_the_trainers_step_without_recovery_in_place(tmp_path, reference):
+    drain = ["accumulation", 10]
+    tokens = "--nproc-per-node=1", "--local-nodes=2", "--spares=1", "launch.stop_grace_s=600"
+    tokens += "launch.drain=true", "snapshot.every_steps=1000"
+    assert killed(tmp_path, JOB, [drain], *tokens, drain=drain) == reference[0]
+    (incident,) = [one for one in rows(tmp_path / "run/events.jsonl") if one["kind"] == "incident"]
+    assert "was drained" in incident["cause"]
+    assert incident["steps_recomputed"] <= 1
+
+
 WORKERS = {"dataloader_num_workers": 1, "dataloader_persistent_workers": True}
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
 NO_SAVES = {"save_strategy": "no"}

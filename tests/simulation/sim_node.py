@@ -242,7 +242,8 @@ class SimNode:
             furthest, sparse = max(boundaries), self.cluster.options.snapshot_every > 1
             kept = max(r.kept for r in ranks) if sparse else furthest
             self.member.progress(min(boundaries), furthest, kept, newest, 0.0, 0.0)
-            self.member.updated(Updates(min(boundaries)))
+            if sparse:
+                self.member.updated(Updates(min(boundaries)))
         restored = self.formation.restore.version if self.formation else None
         began = restored.step if restored else 0
         if all(b > began for b in boundaries):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, StateError
-from ftrain.comms.protocol.messages import RestoreLevel, VersionId
+from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.extensions.experiment.ownership import Experiment, Source
@@ -134,7 +134,7 @@ class ExperimentObserver(StepObserver):
         folder, pause_s = Path(self._experiment.directory), _POLL_S_MIN
         timeout_s = self._generation.environment.config.checkpoint.stall_timeout_s
         changed_s, stamp = time.monotonic(), 0
-        while time.monotonic() < changed_s + timeout_s and not self._generation.pause_requested:
+        while time.monotonic() < changed_s + timeout_s and not self._stops():
             with suppress(OSError, FtrainError):
                 manifests = any(folder.glob(f"*/{step}.json"))  # some may be of another history
                 if manifests and any(one.step == step for one in DurableStore(folder).versions()):
@@ -145,6 +145,10 @@ class ExperimentObserver(StepObserver):
             barrier.report_progress()
             time.sleep(pause_s)  # a shared file system has no event to wait for
             pause_s = min(1.2 * pause_s, _POLL_S_MAX)
+
+    def _stops(self) -> bool:
+        """Whether the ranks pause for a checkpoint.  A pause for a swap writes none."""
+        return self._generation.pause_requested and self._page[Word.PARK] != Park.MOVE
 
     def _ended(self, previous: Record) -> Record:
         """The previous trainer's final record.  Pins its newest checkpoint."""
