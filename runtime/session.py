@@ -397,7 +397,8 @@ class Session:
     @property
     def stopping(self) -> bool:
         """Whether a graceful stop was requested; the run stops after one of the next steps."""
-        return self._lifecycle.stopping
+        self._end.saw_stop = self._lifecycle.stopping
+        return self._end.saw_stop
 
     @property
     def stopped(self) -> bool:

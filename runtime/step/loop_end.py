@@ -63,6 +63,7 @@ class LoopEnd:
     """The ends of one Session's loops, other than by its limits, its data or a stop request."""
 
     def __init__(self, lifecycle: StepLifecycle) -> None:
+        self.saw_stop = False  # the script has read that a stop is requested
         self._lifecycle = lifecycle
         self._run = lifecycle.run
         self._aside: _Aside | None = None
@@ -237,7 +238,7 @@ class LoopEnd:
         """The mark for the end of the open step.  None if a restart has to train on: the script
         only gives way to a stop, or an error may have ended the loop."""
         may_be_error = reason in (_Reason.ITERATOR, _Reason.UNCLEAR)
-        if may_be_error or self._lifecycle.stopping or STOPS.signalled:
+        if may_be_error or self.saw_stop or STOPS.signalled:
             return None
         launch = launch_of(self._lifecycle.generation.environment)
         return {"step": self._run.step + 1, "launch": launch, "exit": reason is not _Reason.BREAK}
