@@ -206,6 +206,7 @@ class LoopEnd:
         with lifecycle.in_phase(Phase.UNTRACKED):
             agreed = lifecycle.has_process_group and backend.all_ranks_are_at(step)
         if not agreed:
+            lifecycle.drop_boundary()  # or closing the Session would try again, alone
             lifecycle.warn(
                 f"step {step} is not saved: all ranks have to leave the loop at the same step, "
                 "within launch.stop_grace_s, and before destroy_process_group()"
