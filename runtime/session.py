@@ -49,7 +49,7 @@ from ftrain.runtime.step.batch import Batch
 from ftrain.runtime.step.epochs import EpochLoop
 from ftrain.runtime.step.generation import note, unsaved
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
-from ftrain.runtime.step.loop_end import LoopEnd, passes_through
+from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head, passes_through
 from ftrain.runtime.step.shared_steps import SharedSteps
 
 __all__ = ["Session", "linger", "unsaved"]
@@ -204,6 +204,7 @@ class Session:
             raise SessionError("session.steps() is already being iterated: use one loop")
         self._check_loop_can_start("steps")
         self._iterating, exits = True, LoopExits()
+        head = loop_head()
         lifecycle.configure_loop(
             on_stop=self._exit,
             on_update=exits.updating,
@@ -220,7 +221,7 @@ class Session:
                     if not lifecycle.closed and lifecycle.stage is Stage.IN_STEP:
                         lifecycle.end_step()
         except GeneratorExit:  # a break, or an exception in the body
-            self._end.steps_left(in_epoch=self._epochs is not None)
+            self._end.steps_left(head, in_epoch=self._epochs is not None)
             if self._epochs is None and not sys.is_finalizing():  # then threads no longer run
                 lifecycle.leave()
             raise
@@ -480,10 +481,10 @@ class Session:
             self._end.step_began()
         return began
 
-    def _left_shared_steps(self) -> None:
+    def _left_shared_steps(self, head: Place) -> None:
         """A ``for`` loop over the steps was left, and another one may still continue them."""
         if self._iterating:
-            self._end.steps_left(in_epoch=self._epochs is not None, shared=True)
+            self._end.steps_left(head, in_epoch=self._epochs is not None, shared=True)
             if self._epochs is None and self._lifecycle.stage is Stage.BETWEEN_STEPS:
                 self._lifecycle.set_phase(Phase.FINISHED)  # what follows is no hang
 

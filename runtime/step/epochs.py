@@ -24,7 +24,7 @@ from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user_state import remember
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
-from ftrain.runtime.step.loop_end import LoopEnd
+from ftrain.runtime.step.loop_end import LoopEnd, loop_head
 
 _BETWEEN_EPOCHS = "ftrain: between epochs"  # as a name of long work
 
@@ -47,6 +47,7 @@ class EpochLoop:
     def __iter__(self) -> Iterator[int]:
         lifecycle, run = self._lifecycle, self._run
         exits = LoopExits()
+        head = loop_head()
         self._has_exits = exits.in_source
         in_epoch = (
             run.epoch_random is not None
@@ -61,7 +62,7 @@ class EpochLoop:
             try:
                 yield run.data.epoch
             except GeneratorExit:
-                self._end.epochs_left(self._advance)
+                self._end.epochs_left(head, self._advance)
                 raise
             if lifecycle.stage is Stage.STOPPED or lifecycle.closed:
                 return

@@ -36,7 +36,7 @@ from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.step.protocol.boundaries import Boundaries
 
 _UPDATES_COMPARED = 2  # before the last; one alone may have ended an epoch
-_Place = tuple[CodeType, int] | None  # a loop's function, and the instruction that it was at
+Place = tuple[CodeType, int] | None  # a loop's function, and the instruction that it was at
 
 
 class _Reason(Enum):
@@ -52,7 +52,7 @@ class _Aside:
     """The state as a loop was left, until it is known whether to save it."""
 
     reason: _Reason
-    place: _Place
+    place: Place
     position: tuple[int, int]  # the steps and optimizer steps
     boundaries: Boundaries[Boundary]
     weights: Sample  # shows the writes through ``.data``, which torch does not count
@@ -67,7 +67,7 @@ class LoopEnd:
         self._lifecycle = lifecycle
         self._run = lifecycle.run
         self._aside: _Aside | None = None
-        self._epoch_exits: set[_Place] = set()  # from the steps, after which an epoch has followed
+        self._epoch_exits: set[Place] = set()  # from the steps, after which an epoch has followed
         self._schedulers = dict(_schedulers(self._run.training.objects))
         self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
 
@@ -80,11 +80,11 @@ class LoopEnd:
 
     # ---- leaving
 
-    def steps_left(self, *, in_epoch: bool, shared: bool = False) -> None:
-        """A loop over steps was left.  ``shared``: another one may continue its iterator."""
+    def steps_left(self, head: Place, *, in_epoch: bool, shared: bool = False) -> None:
+        """The loop over steps at ``head`` was left.  ``shared``: its iterator may go on."""
         if not self._can_save():
             return
-        reason, place = _how_left()
+        reason, place = _how_left(head)
         if reason is _Reason.EXCEPTION or in_epoch or (shared and reason is _Reason.ITERATOR):
             self._set_aside(reason, place)
         else:
@@ -96,11 +96,11 @@ class LoopEnd:
             self._epoch_exits.add(self._aside.place)
         self._aside = None
 
-    def epochs_left(self, next_epoch: Callable[[], None]) -> None:
-        """The loop over epochs was left."""
+    def epochs_left(self, head: Place, next_epoch: Callable[[], None]) -> None:
+        """The loop over epochs at ``head`` was left."""
         if not self._can_save():
             return
-        reason, place = _how_left()
+        reason, place = _how_left(head)
         aside = self._current_aside()
         if reason is _Reason.EXCEPTION and aside is not None:
             self._aside = replace(aside, reason=reason, place=place)
@@ -155,7 +155,7 @@ class LoopEnd:
             return False
         return lifecycle.stage in (Stage.IN_STEP, Stage.BETWEEN_STEPS) and not sys.is_finalizing()
 
-    def _set_aside(self, reason: _Reason, place: _Place) -> None:
+    def _set_aside(self, reason: _Reason, place: Place) -> None:
         lifecycle, run = self._lifecycle, self._run
         # A replica group leaves its fleet after an exception, and can't end the step later.
         if self._current_aside() or (reason is _Reason.EXCEPTION and lifecycle.strategy.connected):
@@ -276,12 +276,20 @@ class LoopEnd:
             self._run.step += 1
 
 
-def _how_left() -> tuple[_Reason, _Place]:
+def loop_head() -> Place:
+    """For a generator that has just started: the ``for`` statement that iterates it, if any."""
+    frame = loop_frame()
+    if frame is None or dis.opname[frame.f_code.co_code[frame.f_lasti]] != "FOR_ITER":
+        return None
+    return frame.f_code, frame.f_lasti
+
+
+def _how_left(head: Place) -> tuple[_Reason, Place]:
     """For a generator that is being closed: why, and where."""
     if (frame := loop_frame()) is None:
         return _Reason.EXCEPTION, None
     place = frame.f_code, frame.f_lasti
-    if dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER":
+    if place == head:  # at the head of a loop inside it, an iterator has raised
         return _Reason.ITERATOR, place
     if left_by_break():
         on_line = (
@@ -304,7 +312,7 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
                 break
 
 
-def passes_through(error: BaseException | None, place: _Place) -> bool:
+def passes_through(error: BaseException | None, place: Place) -> bool:
     """Whether a SystemExit came from this function, at this instruction (-1: at any)."""
     if error is None or place is None:
         return False

@@ -11,13 +11,17 @@ from collections.abc import Callable, Generator
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
+from ftrain.runtime.step.loop_end import Place, loop_head
+
 Step = tuple[int, Any]
 
 
 class SharedSteps(Generator[Step, None, None]):
     """Behaves as ``steps``, and calls ``on_left`` for a loop whose end does not close that."""
 
-    def __init__(self, steps: Generator[Step, None, None], on_left: Callable[[], None]) -> None:
+    def __init__(
+        self, steps: Generator[Step, None, None], on_left: Callable[[Place], None]
+    ) -> None:
         self._steps = steps
         self._on_left = on_left
 
@@ -39,11 +43,12 @@ class SharedSteps(Generator[Step, None, None]):
 def _one_loop(
     steps: Generator[Step, None, None],
     owner: weakref.ref[SharedSteps],
-    on_left: Callable[[], None],
+    on_left: Callable[[Place], None],
 ) -> Generator[Step, None, None]:
+    head = loop_head()
     try:
         yield from iter(steps.__next__, None)  # unlike `yield from steps`, this never closes them
     except GeneratorExit:
         if owner() is not None:
-            on_left()
+            on_left(head)
         raise

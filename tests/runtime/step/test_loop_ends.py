@@ -188,6 +188,11 @@ for step, batch in session.steps():
 
 UNSAVED = {
     "an error": ("raise OSError", "except OSError: pass", ""),
+    "an error in a loader": (
+        "\n                for _ in map(open, ['']): pass",
+        "finally: pass",
+        "",
+    ),
     "an exit with an error": ("sys.exit(1)", "finally: pass", ""),
     "an exit after an error": ("raise OSError", "except OSError: sys.exit(0)", ""),
     "a write": (
