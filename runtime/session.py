@@ -211,7 +211,8 @@ class Session:
             may_end_late=lambda: exits.before_update or self._data_may_end(),
         )
         try:
-            if self._end.ends_at_once(exits):
+            self._end.loop_began(exits)
+            if self._end.marks.follow(exits):
                 return
             with lifecycle.rollback.loop(in_epoch=self._epochs is not None):
                 while not lifecycle.closed and self._next_step():
@@ -221,8 +222,10 @@ class Session:
                     if not lifecycle.closed and lifecycle.stage is Stage.IN_STEP:
                         lifecycle.end_step()
         except GeneratorExit:  # a break, or an exception in the body
-            self._end.steps_left(head, in_epoch=self._epochs is not None)
-            if self._epochs is None and not sys.is_finalizing():  # then threads no longer run
+            if self._epochs is not None:
+                self._epochs.steps_left(head)
+            elif not sys.is_finalizing():  # then threads no longer run
+                self._end.steps_left(head)
                 lifecycle.leave()
             raise
         finally:
@@ -270,7 +273,7 @@ class Session:
         if self._batches is not None and self._batches.resume():
             return True
         self._check_no_open_step("begin_step")
-        if self._end.ends_at_once(None):
+        if self._end.marks.follow(None):
             return False
         before, self._at_end_step = self._at_end_step, None
         restored = self._lifecycle.stage is Stage.NEW
@@ -398,8 +401,8 @@ class Session:
     @property
     def stopping(self) -> bool:
         """Whether a graceful stop was requested; the run stops after one of the next steps."""
-        self._end.saw_stop = self._lifecycle.stopping
-        return self._end.saw_stop
+        self._end.marks.saw_stop = self._lifecycle.stopping
+        return self._end.marks.saw_stop
 
     @property
     def stopped(self) -> bool:
@@ -483,9 +486,11 @@ class Session:
 
     def _left_shared_steps(self, head: Place) -> None:
         """A ``for`` loop over the steps was left, and another one may still continue them."""
-        if self._iterating:
-            self._end.steps_left(head, in_epoch=self._epochs is not None, shared=True)
-            if self._epochs is None and self._lifecycle.stage is Stage.BETWEEN_STEPS:
+        if self._iterating and self._epochs is not None:
+            self._epochs.steps_left(head)
+        elif self._iterating:
+            self._end.steps_left(head, shared=True)
+            if self._lifecycle.stage is Stage.BETWEEN_STEPS:
                 self._lifecycle.set_phase(Phase.FINISHED)  # what follows is no hang
 
     def _draw(self) -> Any:

@@ -24,7 +24,8 @@ from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user_state import remember
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
-from ftrain.runtime.step.loop_end import LoopEnd, loop_head
+from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head
+from ftrain.runtime.step.loop_marks import Mark
 
 _BETWEEN_EPOCHS = "ftrain: between epochs"  # as a name of long work
 
@@ -37,7 +38,8 @@ class EpochLoop:
     ) -> None:
         self._lifecycle = lifecycle
         self._end = end or LoopEnd(lifecycle)
-        self._has_exits = False
+        self._exits: LoopExits | None = None
+        self._left: Mark | None = None  # while an epoch is re-entered whose steps were left
         self._ended: tuple[int, float, list[int]] | None = None  # step, time and counts of writes
         self._run = lifecycle.run
         self._count = count
@@ -46,13 +48,10 @@ class EpochLoop:
 
     def __iter__(self) -> Iterator[int]:
         lifecycle, run = self._lifecycle, self._run
-        exits = LoopExits()
+        self._exits = LoopExits()
         head = loop_head()
-        self._has_exits = exits.in_source
-        in_epoch = (
-            run.epoch_random is not None
-        )  # else an exit from the steps was for one epoch only
-        if self._end.ends_at_once(exits if in_epoch else None):
+        self._left = self._end.marks.follow(self._exits)
+        if self._left is not None and not self._left.in_epoch:
             return
         lifecycle.start()
         while self._has(run.data.epoch):
@@ -68,6 +67,11 @@ class EpochLoop:
                 return
             self._undo_second_run()
             self._end.epoch_ended()
+            left, self._left = self._left, None
+            if left is not None and left.ends_training:  # the flag that says so was not saved
+                lifecycle.pass_loop()
+                lifecycle.leave()
+                return
             if lifecycle.stage is Stage.IN_STEP and lifecycle.stepped:  # break after the update
                 lifecycle.end_step(before_snapshot=self._advance)
             else:
@@ -80,21 +84,34 @@ class EpochLoop:
         self._undo_second_run()
         if self._ended is not None:
             self._note_work(*self._ended)
-        if self._lifecycle.begin_step(draw):
+        if self._lifecycle.begin_step(draw if self._left is None else iter(()).__next__):
             return True
-        # Code between epochs may write to parameters, for example to validate an EMA copy.
-        if not self._has(self._run.data.epoch + 1):
+        if self._is_last:
             self._lifecycle.keep_last()
-        elif self._needs_snapshot():
+        self._end_steps()
+        return False
+
+    def steps_left(self, head: Place) -> None:
+        """The script has left the current epoch's loop over steps, which is at ``head``."""
+        if self._exits and self._end.epoch_left(head, self._exits, last_epoch=self._is_last):
+            self._end_steps()
+
+    @property
+    def _is_last(self) -> bool:
+        return not self._has(self._run.data.epoch + 1)
+
+    def _end_steps(self) -> None:
+        """Code between epochs may take long, or write to the weights, as for an EMA copy."""
+        if self._needs_snapshot():
             self._lifecycle.keep_update()
         self._lifecycle.generation.backend.drain()
         self._ended = self._run.step, time.monotonic(), self._count_writes()
-        return False
 
     def _needs_snapshot(self) -> bool:
         """Whether the end of this epoch does.  An exit may follow a write, such as of the best
         weights, and in an epoch that outlasts the snapshot interval one more costs little."""
-        if self._has_exits or not self._run.long_work.is_short(_BETWEEN_EPOCHS):
+        may_end = self._is_last or (self._exits is not None and self._exits.in_source)
+        if may_end or not self._run.long_work.is_short(_BETWEEN_EPOCHS):
             return True
         return self._lifecycle.generation.page[Word.KEPT_STEP] > self._first_step
 

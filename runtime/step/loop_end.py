@@ -4,8 +4,7 @@ Python closes a loop's generator in the same way for a ``break``, an exit and an
 loop's own code shows a good reason, the state is saved at once.  Otherwise it is *set aside*: only
 described, and saved once the script exits with code 0, or leaves the loop over epochs as well.
 
-A step that was left after its update counts.  Its snapshot is marked, because a script that resumed
-from it would train on: it has passed the ``break``.
+A step that was left after its update counts, and its snapshot gets a mark (``loop_marks.py``).
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import dis
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import pairwise
@@ -23,16 +22,16 @@ from typing import Any
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
 from ftrain.runtime.base.rank_process import launcher
-from ftrain.runtime.base.stop_signals import STOPS
+from ftrain.runtime.state.exit_conditions import exit_ahead, exit_taken, targets
 from ftrain.runtime.state.loop_exits import LoopExits, is_exiting
 from ftrain.runtime.state.run_state import Boundary
 from ftrain.runtime.state.values.samples import Sample
 from ftrain.runtime.step.backends.standalone import StandaloneBackend
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.loop_marks import LoopMarks, Mark
 from ftrain.runtime.step.protocol.boundaries import Boundaries
 
 _UPDATES_COMPARED = 2  # before the last; one alone may have ended an epoch
@@ -63,13 +62,18 @@ class LoopEnd:
     """The ends of one Session's loops, other than by its limits, its data or a stop request."""
 
     def __init__(self, lifecycle: StepLifecycle) -> None:
-        self.saw_stop = False  # the script has read that a stop is requested
+        self.marks = LoopMarks(lifecycle)
+        self._exits: LoopExits | None = None  # of the newest loop over steps
         self._lifecycle = lifecycle
         self._run = lifecycle.run
         self._aside: _Aside | None = None
         self._epoch_exits: set[Place] = set()  # from the steps, after which an epoch has followed
         self._schedulers = dict(_schedulers(self._run.training.objects))
         self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
+
+    def loop_began(self, exits: LoopExits) -> None:
+        """A loop over steps begins."""
+        self._exits = exits
 
     def step_began(self) -> None:
         """Note how often the optimizers and schedulers have stepped before each update."""
@@ -80,15 +84,41 @@ class LoopEnd:
 
     # ---- leaving
 
-    def steps_left(self, head: Place, *, in_epoch: bool, shared: bool = False) -> None:
-        """The loop over steps at ``head`` was left.  ``shared``: its iterator may go on."""
+    def steps_left(self, head: Place, *, shared: bool = False) -> None:
+        """A loop outside ``epochs()``, at ``head``, was left.  ``shared``: its steps may go on."""
         if not self._can_save():
             return
         reason, place = _how_left(head)
-        if reason is _Reason.EXCEPTION or in_epoch or (shared and reason is _Reason.ITERATOR):
+        if reason is _Reason.EXCEPTION or (shared and reason is _Reason.ITERATOR):
             self._set_aside(reason, place)
         else:
             self._save(reason)
+
+    def epoch_left(self, head: Place, outer: LoopExits, *, last_epoch: bool) -> bool:
+        """An epoch's loop over steps was left.  Returns whether it can be saved as the epoch's end.
+
+        It can if a resumed run that finds no step left in the epoch will go on as this one does.
+        """
+        if not self._can_save():
+            return False
+        reason, place = _how_left(head)
+        if reason is _Reason.BREAK and not self._lifecycle.updated:  # that step will run again
+            return True
+        taken = self._exits and exit_taken(self._exits)
+        ahead = exit_ahead(outer)
+        is_break = reason is _Reason.BREAK and taken is not None and taken.is_break
+        if not (is_break and taken and self._exits) or (taken.leaves_trace and not ahead):
+            self._set_aside(reason, place)
+            return False
+        in_epoch = not ahead or ahead.names.isdisjoint(targets(self._exits))
+        mark = Mark(taken.condition, False, in_epoch, ahead is not None, last_epoch)
+        with self._saving():
+            if mark.ends_training or last_epoch:
+                self._warn(self._missing_steps())
+            self._run.left = self.marks.state(mark)
+            self._lifecycle.end_step()
+            self._lifecycle.described()  # while it has the mark
+        return True
 
     def epoch_ended(self) -> None:
         """The loop over epochs goes on, so the exit from its steps has only ended an epoch."""
@@ -130,7 +160,7 @@ class LoopEnd:
     def _save(self, reason: _Reason, before_snapshot: Callable[[], None] | None = None) -> None:
         """Save the state that was set aside, or else the present one."""
         lifecycle = self._lifecycle
-        try:
+        with self._saving():
             if (aside := self._current_aside()) is not None:
                 self._take_up(aside)
             elif lifecycle.updated:
@@ -141,9 +171,15 @@ class LoopEnd:
                 lifecycle.break_off()
             lifecycle.abandon_step()
             lifecycle.serve_request()
-            lifecycle.rollback.leave()
-        except Exception as error:  # Python would ignore it, if a generator is being closed
-            if (link := launcher()) is not None and lifecycle.has_process_group:
+
+    @contextmanager
+    def _saving(self) -> Iterator[None]:
+        """Report errors, which Python ignores while a generator is being closed."""
+        try:
+            yield
+            self._lifecycle.rollback.leave()
+        except Exception as error:
+            if (link := launcher()) is not None and self._lifecycle.has_process_group:
                 link.fail(error)
             note(f"step {self._run.step} is not saved: {error}")
         finally:
@@ -236,44 +272,12 @@ class LoopEnd:
         return ""
 
     def _mark(self, reason: _Reason) -> dict[str, Any] | None:
-        """The mark for the end of the open step.  None if a restart has to train on: the script
-        only gives way to a stop, or an error may have ended the loop."""
-        may_be_error = reason in (_Reason.ITERATOR, _Reason.UNCLEAR)
-        if may_be_error or self.saw_stop or STOPS.signalled:
+        """The mark for the end of the open step; None if an error may have ended the loop."""
+        if reason in (_Reason.ITERATOR, _Reason.UNCLEAR):
             return None
-        launch = launch_of(self._lifecycle.generation.environment)
-        return {"step": self._run.step + 1, "launch": launch, "exit": reason is not _Reason.BREAK}
-
-    # ---- resuming
-
-    def ends_at_once(self, exits: LoopExits | None) -> bool:
-        """Whether the restored run has left the loop that begins, and would do so again.
-
-        That is so in a restart.  A later launch continues, unless the condition of an exit is known
-        to hold still, in ``exits``.  Raises SystemExit if the loop was left by one.
-        """
-        lifecycle, run = self._lifecycle, self._run
-        left, run.restored_left = run.restored_left, None
-        if left is None or left["step"] != run.step or run.finished:
-            return False
-        text = f"the script has already left its loop, at step {run.step}"
-        if is_later_launch(lifecycle.generation.environment, left["launch"]):
-            if exits is None or not (condition := self._condition_that_holds(exits)):
-                return False
-            text += f", and `{condition}` still holds"
-        lifecycle.warn(text)
-        lifecycle.pass_loop()
-        lifecycle.leave()
-        if left["exit"]:
-            raise SystemExit(0)
-        return True
-
-    def _condition_that_holds(self, exits: LoopExits) -> str:
-        self._run.step -= 1  # session.step, as it was inside the last step
-        try:
-            return exits.condition_that_holds(self._run.own_step)
-        finally:
-            self._run.step += 1
+        taken = self._exits and exit_taken(self._exits)
+        condition = taken.condition if taken else ""
+        return self.marks.state(Mark(condition, exits=reason is not _Reason.BREAK))
 
 
 def loop_head() -> Place:

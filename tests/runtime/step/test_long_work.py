@@ -101,6 +101,18 @@ for step, batch in session.steps():
         59,
         [0, 59],
     ),
+    "after a break in the last epoch": (
+        """
+for epoch in session.epochs(5):
+    for step, batch in session.steps():
+        train(batch)
+        if step == 44: break
+    if epoch == 4:
+        evaluate(True)
+""",
+        45,
+        [0, 10, 45],
+    ),
     "after some epochs": (
         """
 for epoch in session.epochs():

@@ -11,6 +11,7 @@ from launching import run_launch
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.runtime.session import environment_with
+from ftrain.runtime.state.exit_conditions import still_holds
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.step.backends import standalone
 
@@ -112,6 +113,43 @@ for epoch in session.epochs():
         break
 show()
 """,
+    "epochs with a break in the last": """
+count = session.updates
+for epoch in session.epochs(-(-limit // 5)):
+    for step, batch in session.steps():
+        train(batch)
+        count += 1
+        if count >= limit: break
+    score = count >= limit and torch.rand(1)
+assert score; show()
+""",
+    "epochs with two breaks": """
+for epoch in session.epochs():
+    for step, batch in session.steps():
+        train(batch)
+        if step + 1 >= limit: break
+    if step + 1 >= limit: break
+show()
+""",
+    "epochs with an else": """
+for epoch in session.epochs():
+    for step, batch in session.steps():
+        train(batch)
+        if step + 1 >= limit: break
+    else: continue
+    break
+show()
+""",
+    "a kept value": """
+def main():
+    seen = 0
+    ftrain.keep(lambda: seen)
+    for step, batch in session.steps():
+        train(batch)
+        seen = seen + 1
+        if seen >= limit: break
+main(); show()
+""",
     "epochs with a return": """
 def main():
     for epoch in session.epochs():
@@ -140,8 +178,8 @@ def plain(tmp_path_factory):
         yield {limit: python(folder, "job.py", str(limit)).stdout for limit in (12, 23)}
 
 
-def run(folder, loop, limit):
-    (folder / "job.py").write_text(HEAD + SESSION + loop)
+def run(folder, loop, limit, session=SESSION):
+    (folder / "job.py").write_text(HEAD + session + loop)
     return python(folder, str(folder / "job.py"), str(limit))
 
 
@@ -158,19 +196,31 @@ def test_the_same_limit_trains_no_more_and_a_higher_one_continues_exactly(tmp_pa
         assert "had stepped" not in ran.stderr
 
 
-def test_a_break_that_ends_each_epoch_ends_the_last_one_too(tmp_path, plain):
-    loop = """
-for epoch in session.epochs():
+@pytest.mark.parametrize(
+    "leave",
+    [
+        "if session.batch_index == 2: break",
+        "if next(seen) == 2: break",
+        "if next(seen) == 2: x = 1; break",
+    ],
+)
+@pytest.mark.parametrize("epochs", ["limit", ""])
+def test_a_break_that_ends_each_epoch_ends_the_last_one_too(tmp_path, plain, leave, epochs):
+    loop = f"""
+for epoch in session.epochs({epochs}):
+    seen = itertools.count()
     for step, batch in session.steps():
         train(batch)
-        if session.batch_index == 2: break
-    if session.epoch + 1 >= limit: break
+        {leave}
+    scheduler.step(); torch.rand(1)
+    if not {bool(epochs)} and scheduler.last_epoch >= 4 * limit: break
 show()
 """
+    session = SESSION.replace("=batches", "=torch.utils.data.DataLoader(batches, None, True)")
     (whole := tmp_path / "whole").mkdir()
-    expected = run(whole, loop, 5).stdout.partition("\n")[2]
-    run(tmp_path, loop, 3)
-    assert run(tmp_path, loop, 5).stdout == f"9\n{expected}"
+    expected = run(whole, loop, 5, session).stdout.partition("\n")[2]
+    run(tmp_path, loop, 3, session)
+    assert run(tmp_path, loop, 5, session).stdout == f"9\n{expected}"
 
 
 def test_a_scheduler_that_has_not_stepped_is_named(tmp_path, plain):
@@ -251,35 +301,34 @@ show()
     assert run(tmp_path, loop, 12).stdout == f"0\n{plain[12]}"
 
 
-def steps(found):
-    found.append(LoopExits().condition_that_holds(9))
+def steps(found, condition):
+    found.append(still_holds(LoopExits(), condition, 9))
     yield from ()
 
 
 @pytest.mark.parametrize(
-    ("body", "condition"),
+    ("body", "condition", "holds"),
     [
-        ("if step + 1 >= limit: break", "step + 1 >= limit"),
-        ("if step >= limit: break", ""),
-        ("if limit:\n if step < 9: pass\n else: return", "limit and (not step < 9)"),
-        ("count += 1\nif count == limit: raise SystemExit", "count == limit"),
-        ("if limit: exit(1)", ""),
-        ("count = 3\nif count == limit: break", ""),
-        ("if found.append(0) is None: break", ""),
-        ("if batch: break", ""),
-        ("if missing: break", ""),
-        ("if step < 20: continue\nif limit: break", ""),
-        ("for _ in [0]:\n if limit: break", ""),
-        ("break", ""),
+        ("if step + 1 >= limit: break", "step + 1 >= limit", True),
+        ("if step >= limit: break", "step >= limit", False),
+        ("if step >= 5: break", "step >= 4", False),
+        ("if limit:\n if step < 9: pass\n else: return", "limit and (not step < 9)", True),
+        ("count += 1\nif count == limit: raise SystemExit", "count == limit", True),
+        ("count = 3\nif count == limit: break", "count == limit", None),
+        ("if batch: break", "batch", None),
+        ("if missing: break", "missing", None),
+        ("if found.append(0) is None: break", "found.append(0) is None", False),
+        ("if step < 20: continue\nif limit: break", "limit", False),
+        ("pass", "found.append(0)", False),
     ],
 )
-def test_only_a_plain_condition_ends_a_later_launch_at_once(tmp_path, body, condition):
+def test_only_a_plain_condition_of_the_script_is_evaluated(tmp_path, body, condition, holds):
     lines = "".join(f"\n  {line}" for line in body.splitlines())
-    loop = f" for step, batch in steps(found):{lines}"
+    loop = f" for step, batch in steps(found, {condition!r}):{lines}"
     (path := tmp_path / "loop.py").write_text(f"def train(count, batch):\n{loop}\ntrain(10, 1)")
     names = {"steps": steps, "found": [], "limit": 10}
     exec(compile(path.read_text(), str(path), "exec"), names)
-    assert names["found"] == [condition]
+    assert names["found"] == [holds]
 
 
 def check_break_and_exit(folder, layout, device, reference):
