@@ -7,13 +7,13 @@ without calls are evaluated, so that this has no effect on the script.
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from types import FrameType
 from typing import Any, NamedTuple
 
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.loop_exits import LoopExits, calls, exits_in
+from ftrain.runtime.state.loop_exits import LoopExits, exits_in
 from ftrain.runtime.state.loop_variables import local_variables
 
 _EXIT_STATEMENTS = (ast.Break, ast.Return, ast.Raise, ast.Expr)
@@ -52,24 +52,21 @@ def exit_ahead(exits: LoopExits) -> Exit | None:
     return None
 
 
-def still_holds(exits: LoopExits, condition: str, step: int) -> bool | None:
-    """Before the first step: whether the exit with ``condition`` would be taken in ``step``.
+def still_holds(exits: LoopExits, condition: str, numbers: Mapping[str, int]) -> bool | None:
+    """Before the first step: whether ``condition`` holds with the last step's :func:`indices`.
 
     None: unknown, because it reads a value that only a step computes.  It may be in an inner loop.
     """
     outer = exits.source
     if not condition or outer is None or (frame := exits.frame()) is None:
         return None
-    variables = _variables(frame)
+    variables = _variables(frame) | dict(numbers)
     counters = [node.target for node in ast.walk(outer) if isinstance(node, ast.AugAssign)]
     unknown = {one.id for one in _stores(outer) if one not in counters}
     unknown -= {name for _, name in KEPT.names}
-    loops = [node for node in ast.walk(outer) if isinstance(node, ast.For)]
-    for loop in reversed(loops):  # an outer loop often repeats the condition
+    unknown -= numbers.keys()
+    for loop in (node for node in ast.walk(outer) if isinstance(node, ast.For)):
         for one in (one for one in _exits_of(loop) if one.condition == condition):
-            if name := _step_variable(loop):
-                variables[name] = step
-                unknown.discard(name)
             return _evaluate(one, variables) if one.names.isdisjoint(unknown) else None
     return False  # the script has been edited
 
@@ -77,6 +74,13 @@ def still_holds(exits: LoopExits, condition: str, step: int) -> bool | None:
 def targets(exits: LoopExits) -> set[str]:
     """The variables of the ``for`` statement, which a loop without a step leaves unset."""
     return set() if exits.source is None else {one.id for one in _stores(exits.source.target)}
+
+
+def indices(exits: LoopExits) -> dict[str, int]:
+    """The values of the :func:`targets` that are whole numbers, such as the step."""
+    frame = exits.frame()
+    variables = {} if frame is None else _variables(frame)
+    return {name: variables[name] for name in targets(exits) if type(variables.get(name)) is int}
 
 
 def _exits_of(loop: ast.For) -> Iterator[Exit]:
@@ -128,9 +132,3 @@ def _is_store(node: ast.AST) -> bool:
 
 def _stores(tree: ast.AST) -> Iterable[ast.Name]:
     return (node for node in ast.walk(tree) if isinstance(node, ast.Name) and _is_store(node))
-
-
-def _step_variable(loop: ast.For) -> str:
-    if not isinstance(loop.target, ast.Tuple) or calls(loop.iter, ("enumerate",)):
-        return ""
-    return first.id if isinstance(first := loop.target.elts[0], ast.Name) else ""

@@ -37,7 +37,7 @@ class LoopExits:
         """Whether the loop's source has an exit."""
         self.before_update = self._loop is None or self.in_source
         """Whether the loop may be left before the step's update."""
-        if self._loop is not None and calls(self._loop.iter, _ENDS_EARLY):
+        if self._loop is not None and _calls(self._loop.iter, _ENDS_EARLY):
             self._loop, self.before_update = None, True
 
     def updating(self) -> None:
@@ -93,8 +93,7 @@ def exits_in(nodes: Iterable[ast.AST], *, in_inner_loop: bool = False) -> Iterat
             yield from exits_in(ast.iter_child_nodes(node), in_inner_loop=in_inner_loop)
 
 
-def calls(tree: ast.AST, names: Container[str]) -> bool:
-    """Whether ``tree`` calls a function or method with one of these names."""
+def _calls(tree: ast.AST, names: Container[str]) -> bool:
     called = (ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call))
     return any(name.rpartition(".")[2] in names for name in called)
 

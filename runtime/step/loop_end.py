@@ -24,7 +24,7 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
 from ftrain.runtime.base.rank_process import launcher
-from ftrain.runtime.state.exit_conditions import exit_ahead, exit_taken, targets
+from ftrain.runtime.state.exit_conditions import exit_ahead, exit_taken, indices, targets
 from ftrain.runtime.state.loop_exits import LoopExits, is_exiting
 from ftrain.runtime.state.run_state import Boundary
 from ftrain.runtime.state.values.samples import Sample
@@ -104,14 +104,20 @@ class LoopEnd:
         reason, place = _how_left(head)
         if reason is _Reason.BREAK and not self._lifecycle.updated:  # that step will run again
             return True
-        taken = self._exits and exit_taken(self._exits)
-        ahead = exit_ahead(outer)
-        is_break = reason is _Reason.BREAK and taken is not None and taken.is_break
-        if not (is_break and taken and self._exits) or (taken.leaves_trace and not ahead):
+        inner = self._exits
+        taken = exit_taken(inner) if inner and reason is _Reason.BREAK else None
+        ahead = exit_ahead(outer) if taken else None
+        if not (inner and taken and taken.is_break) or (taken.leaves_trace and not ahead):
             self._set_aside(reason, place)
             return False
-        in_epoch = not ahead or ahead.names.isdisjoint(targets(self._exits))
-        mark = Mark(taken.condition, False, in_epoch, ahead is not None, last_epoch)
+        in_epoch = not ahead or ahead.names.isdisjoint(targets(inner))
+        mark = Mark(
+            taken.condition,
+            indices(inner),
+            in_epoch=in_epoch,
+            ends_training=ahead is not None,
+            last_epoch=last_epoch,
+        )
         with self._saving():
             if mark.ends_training or last_epoch:
                 self._warn(self._missing_steps())
@@ -174,11 +180,11 @@ class LoopEnd:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Report errors, which Python ignores while a generator is being closed."""
+        """Report an error in the block, and clear the mark after it."""
         try:
             yield
             self._lifecycle.rollback.leave()
-        except Exception as error:
+        except Exception as error:  # Python would ignore it while a generator is being closed
             if (link := launcher()) is not None and self._lifecycle.has_process_group:
                 link.fail(error)
             note(f"step {self._run.step} is not saved: {error}")
@@ -275,9 +281,10 @@ class LoopEnd:
         """The mark for the end of the open step; None if an error may have ended the loop."""
         if reason in (_Reason.ITERATOR, _Reason.UNCLEAR):
             return None
-        taken = self._exits and exit_taken(self._exits)
-        condition = taken.condition if taken else ""
-        return self.marks.state(Mark(condition, exits=reason is not _Reason.BREAK))
+        mark = Mark("", {}, exits=reason is not _Reason.BREAK)
+        if self._exits is not None and (taken := exit_taken(self._exits)) is not None:
+            mark = mark._replace(condition=taken.condition, indices=indices(self._exits))
+        return self.marks.state(mark)
 
 
 def loop_head() -> Place:

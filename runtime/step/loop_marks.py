@@ -18,7 +18,8 @@ from ftrain.runtime.step.lifecycle import StepLifecycle
 class Mark(NamedTuple):
     """How a loop over steps was left.  It is saved with the step's number and the launch."""
 
-    condition: str = ""  # of the exit, if it can be evaluated
+    condition: str  # of the exit; "" if it can't be evaluated
+    indices: dict[str, int]  # the loop's own variables, such as the step
     exits: bool = False  # the script, with code 0
     in_epoch: bool = False  # a resumed run enters the epoch, for the code after its steps
     ends_training: bool = True  # else the loop over epochs goes on
@@ -38,7 +39,7 @@ class LoopMarks:
         if self.saw_stop or STOPS.signalled:
             return None
         launch = launch_of(self._lifecycle.generation.environment)
-        return {"step": self._run.step + 1, "launch": launch, "mark": list(mark)}
+        return {"step": self._run.step + 1, "launch": launch, "mark": mark._asdict()}
 
     def follow(self, exits: LoopExits | None) -> Mark | None:
         """As the outermost loop begins: the restored mark, if the steps are to be left again.
@@ -49,12 +50,12 @@ class LoopMarks:
         left, run.restored_left = run.restored_left, None
         if left is None or left["step"] != run.step or run.finished:
             return None
-        mark = Mark(*left["mark"])
+        mark = Mark(**left["mark"])
         if not (mark.ends_training or mark.last_epoch):
             return mark
         text = f"the script has already left its loop, at step {run.step}"
         if is_later_launch(lifecycle.generation.environment, left["launch"]):
-            holds = exits and self._still_holds(exits, mark.condition)
+            holds = exits and self._still_holds(exits, mark)
             if holds is None and mark.ends_training:
                 lifecycle.warn(f"{text}. This launch trains on, and may take that exit again")
                 return None
@@ -69,13 +70,13 @@ class LoopMarks:
             raise SystemExit(0)
         return mark
 
-    def _still_holds(self, exits: LoopExits, condition: str) -> bool | None:
+    def _still_holds(self, exits: LoopExits, mark: Mark) -> bool | None:
         run = self._run
         self._lifecycle.start()  # which sets the kept variables
         run.step -= 1  # session.step and session.batch_index, as they were inside the last step
         run.data.index -= 1
         try:
-            return still_holds(exits, condition, run.own_step)
+            return still_holds(exits, mark.condition, mark.indices)
         finally:
             run.step += 1
             run.data.index += 1

@@ -302,7 +302,7 @@ show()
 
 
 def steps(found, condition):
-    found.append(still_holds(LoopExits(), condition, 9))
+    found.append(still_holds(LoopExits(), condition, {"step": 9}))
     yield from ()
 
 
