@@ -109,8 +109,8 @@ def test_a_stopped_coordinator_costs_nothing_and_a_stopped_agent_its_memory(tmp_
 @pytest.mark.end_to_end
 def test_a_stopped_agent_of_two_nodes_loses_no_snapshot(tmp_path: Path) -> None:
     first = 'os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"'
-    # The loop is left before the new node has taken a snapshot, so the other one has to save.
-    end = f"time.sleep(600 * (step == 8))\n    if step == 7 and not {first}: break"
+    # The script ends before the new node has taken a snapshot, so the other one has to save.
+    end = f"time.sleep(600 * (step == 8))\n    if step == 7 and not {first}: os._exit(0)"
     source = STEPS.replace("time.sleep(0.02)", end)
 
     def committed() -> list[int]:

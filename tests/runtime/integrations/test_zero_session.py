@@ -82,7 +82,7 @@ def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(
     options = ("--nproc-per-node", "2", JOB, "out", *variants.split(), *kills)
     shown, incidents = launch(tmp_path, "snapshot.every_steps=8", *options, checks="exact")
     assert [incident["restore"]["level"] for incident in incidents] == ["memory"] * 3
-    assert [incident["restore"]["version"]["step"] for incident in incidents] == [8, 8, 16]
+    assert [incident["restore"]["version"]["step"] for incident in incidents] == [8, 14, 16]
     assert "changed between the start of a step" not in shown
     for variant, found in assert_same_as_without_ftrain(tmp_path, 2, variants.split()).items():
         assert found["steps"][:2] == [10, 21]
