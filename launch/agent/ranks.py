@@ -44,6 +44,7 @@ from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.worker.rank_main import RankError, read_error_file
 from ftrain.recovery.node_file import NodeRank
 from ftrain.recovery.protocol.restart_check import combined
+from ftrain.snapshot.protocol.schedule import NEVER
 
 _SECOND_NS = 1_000_000_000
 _FLEET_QUIET_NS = 5 * _SECOND_NS
@@ -301,8 +302,12 @@ class RankGroup:
 
     @property
     def recorded_update(self) -> int:
-        """The first step of the newest update with a fingerprint of its result; -1: none."""
-        return max(rank.page[Word.RECORDED_UPDATE] for rank in self.ranks) - 1
+        """The first step of the newest update with a fingerprint of its result; -1: none.
+
+        If the restart check must not go back to that step, it is one that no snapshot has.
+        """
+        step = max(rank.page[Word.RECORDED_UPDATE] for rank in self.ranks) - 1
+        return NEVER if 0 <= step < max(rank.page[Word.FIRM_STEP] for rank in self.ranks) else step
 
     def phases(self) -> Phases:
         """When the parts of this start happened."""

@@ -620,6 +620,8 @@ class StepDriver:
             self._end_step()
         self._proceed()
         lifecycle.abandon_step()
+        # A restarted program may skip a trainer whose results it finds, and repeat no step of it.
+        lifecycle.generation.page[Word.FIRM_STEP] = lifecycle.run.step
         lifecycle.finish(paused=paused)
         if paused:
             lifecycle.generation.page[Word.TRAINER_PAUSED] = 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from ftrain.comms.telemetry import Word
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
 _EVALUATION = "the trainer's evaluation"
@@ -57,6 +58,7 @@ def follow_save(lifecycle: StepLifecycle) -> None:
     if lifecycle.stage not in (Stage.IN_STEP, Stage.BETWEEN_STEPS):
         return
     generation = lifecycle.generation
+    generation.page[Word.FIRM_STEP] = lifecycle.run.step + lifecycle.updated
     generation.backend.request_snapshot(parity=True)
     settings = generation.environment.config.checkpoint
     if settings.enabled and not settings.every_steps:  # else the user has chosen the steps

@@ -596,10 +596,17 @@ class StepLifecycle:
 
     def keep_update(self) -> None:
         """On all ranks, before code that may write to the state, such as an evaluation, and after
-        which the run may end: snapshot the newest update, if that was not due."""
+        which the run may end: snapshot the newest update, if that was not due.
+
+        An open step must have only just begun, or have been left before its update.
+        """
         if self._lacks_snapshot and self._boundaries.holds_update:
             self._boundaries.drop_substitute()
-            self.keep_last()
+            stage, self.stage = self.stage, Stage.BETWEEN_STEPS
+            try:
+                self.keep_last()
+            finally:
+                self.stage = stage
 
     def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
         """The state at the boundary that has just been reached; None if it can't be saved."""

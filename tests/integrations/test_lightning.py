@@ -66,7 +66,9 @@ VARIANTS = {
     ),
     "early stopping and weight averaging on a stream with a cursor": (
         {"early_stopping": True, "averaging": True, "stream": True, "cursor": True}
-        | {"arguments": {"max_epochs": 9}},
+        | {"arguments": {"max_epochs": 9}}
+        # A stream's end shows too late for an inventory, and no update is repeated after it.
+        | {"checks": ["exact", "unchecked", "unchecked"]},
         [TO_EDGE, TO_MIDDLE, TRAINED],
     ),
     "two loaders that are reloaded, in an unchanged program with a stateless callback": (

@@ -32,10 +32,10 @@ def test_whatever_gets_in_the_way_leads_to_a_restart(tmp_path):
     both = {"ranks": [0, 1]}
     faults = {
         3: {"ranks": [1]},  # in place, inside an epoch
-        5: both | {"then": "wait for a kill"},
         7: both,  # the restored step is in the previous epoch
-        9: both | {"then": "die"},
-        11: both | {"then": "fail"},
+        9: both | {"then": "wait for a kill"},
+        11: both | {"then": "die"},
+        13: both | {"then": "fail"},
         15: both | {"then": "break"},
         17: both,  # in place, in a process that was restarted in this epoch
     }
@@ -46,7 +46,7 @@ def test_whatever_gets_in_the_way_leads_to_a_restart(tmp_path):
         os.kill(parked["pid"], signal.SIGKILL)
         assert launch.wait(240) == 0
         assert [event["in_place"] for event in incidents(launch)] == [True, *[False] * 5, True]
-        assert "SIGKILL" in incidents(launch)[1]["cause"]
+        assert "SIGKILL" in incidents(launch)[2]["cause"]
         assert "can't roll back in place: it has left its training loop" in launch.shown
         assert "the rollback in place failed: TypeError" in launch.shown
         assert re.search(r"restarts\s+5\b", launch.shown)

@@ -105,12 +105,11 @@ def test_the_boundary_before_a_break_is_durable(tmp_path: Path) -> None:
         assert saved(launch) == [10]
 
 
-def test_a_break_after_the_update_says_which_snapshot_counts(tmp_path: Path) -> None:
+def test_the_step_of_a_break_after_the_update_is_durable(tmp_path: Path) -> None:
     early = "if step == 10: optimizer.step(); break"
-    with launched(tmp_path, script(early=early), *TWO, lapses=("final",)) as launch:
+    with launched(tmp_path, script(early=early), *TWO) as launch:
         assert launch.wait() == 0, launch.shown
-        assert saved(launch) == [9]
-        assert "the run is saved at its newest snapshot, step 9" in launch.shown
+        assert saved(launch) == [11]
 
 
 EPOCHS = """

@@ -65,6 +65,7 @@ from ftrain.runtime.state.values.work import (
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 MODULE_ATTRIBUTES = frozenset(vars(Module()))
 _RESTORED = ("TrainerState", "TrainerControl")  # of Trainer and Lightning, by their adapters
+_STEPS_MODULE = "ftrain.runtime.step.shared_steps"
 _NUMBERS = ATOMS - {str, bytes}
 _ATOMS_PER_ITEM = 16  # they are read in C
 _UNITS = 1 << 20  # for the values of one call, unless the caller has an allowance
@@ -423,6 +424,8 @@ class Walker:
         self._parts.append(generator_state(value))
 
     def _iterator(self, value: Any, depth: int) -> None:
+        if module_of(type(value)) == _STEPS_MODULE:  # session.steps() stands for its generator
+            value = value._steps
         kind = type(value)
         self._reading.has_objects = True
         if any(kind is one for one in COUNTED):
