@@ -109,7 +109,7 @@ def resume(folder, script, case, ranks=2, steps=STEPS):
     return results(folder, case, ranks)
 
 
-def killed(folder, script, case, source, steps=STEPS):
+def killed(folder, script, case, source, steps=STEPS, snapshots=SNAPSHOTS):
     """The results of two ranks after a SIGKILL of rank 1 ("memory"), of its node's agent
     ("parity") or of the whole launch ("disk")."""
     if source == "disk":
@@ -123,7 +123,7 @@ def killed(folder, script, case, source, steps=STEPS):
         if source == "parity":
             until(launch, lambda: {one["data"]["node"] for one in launch.events("parity")} >= {0})
         os.kill(rank if source == "memory" else agent, signal.SIGKILL)
-        finish(launch, source)
+        finish(launch, source, snapshots)
     return results(folder, case, 2)
 
 

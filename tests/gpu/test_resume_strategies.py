@@ -3,7 +3,6 @@
 import pytest
 from resume_runs import (
     STEPS,
-    STEPS_WITHOUT_DDP,
     TIMEOUT_S,
     assert_same,
     killed,
@@ -25,8 +24,12 @@ def _warm(warm_frameworks):
 
 
 def check(folder, case, source, plain):
-    assert_same(killed(folder / case, SCRIPT, case, source, STEPS_WITHOUT_DDP), plain[case])
-    if case.startswith("lightning"):  # its own checkpoints, of which the restart has undone one
+    saves = case.startswith("lightning")
+    # Its save gets a snapshot. With DeepSpeed, Lightning's seventh step is the run's eighth.
+    options = {"snapshots": [8 if "zero" in case else 7]} if saves else {}
+    found = killed(folder / case, SCRIPT, case, source, **options)
+    assert_same(found, plain[case])
+    if saves:  # a restart from the disk has undone one of its checkpoints
         ours, theirs = (folder / run / case for run in (case, "plain"))
         assert files_in(ours) == files_in(theirs) != set()
 
@@ -39,7 +42,7 @@ def files_in(folder):
 def test_lightning_and_fabric_with_fsdp_and_with_deepspeed(tmp_path):
     cases = ["lightning_bf16_recompute", "fabric_hybrid_flat_fp16", "fabric_zero2_bf16"]
     cases += ["lightning_zero3_bf16"]  # last, because ZeRO-3 patches torch for good
-    plain = torchrun(tmp_path / "plain", SCRIPT, cases, steps=STEPS_WITHOUT_DDP)
+    plain = torchrun(tmp_path / "plain", SCRIPT, cases)
     for case in cases:
         check(tmp_path, case, "memory", plain)
 
@@ -54,7 +57,7 @@ def test_lightning_and_fabric_with_fsdp_and_with_deepspeed(tmp_path):
     ],
 )
 def test_other_settings(tmp_path, case, source):
-    plain = torchrun(tmp_path / "plain", SCRIPT, [case], steps=STEPS_WITHOUT_DDP)
+    plain = torchrun(tmp_path / "plain", SCRIPT, [case])
     check(tmp_path, case, source, plain)
 
 
