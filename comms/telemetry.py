@@ -144,9 +144,7 @@ class Word(IntEnum):
     SCRIPT_START = 134  # a messages.ScriptStart, of a script that runs no Session loop
     SCRIPT_START_STEP = 135  # its count before its first step
     COUNTED_STEP_NS = 136  # its mean step time
-    FIRM_STEP = (
-        137  # a trainer has saved or ended at this boundary, so the check can't go behind it
-    )
+    FIRM_STEP = 137  # where a trainer has saved or ended; the restart check can't go behind it
     COLLECTIVES_UNREAD = 160  # 1 = the tables lack what torch's flight recorder has
     GROUPS_READ = 161  # rows in the table of what it has shown
     READ_ACTIVITY = 162  # counts up while its counters change in a step that takes long

@@ -18,6 +18,7 @@ import msgspec
 from ftrain.runtime.base.process_group import group_store
 
 _GRACE_SHARE = 0.25  # of launch.stop_grace_s; a stop can wait for shorter work, and still save
+_LONG_S_MIN = 1.0  # or with a tiny grace period, ordinary steps would read the store
 _SHORT_RUNS = 16  # in a row, after which work that once was long counts as short again
 _PERIODS = 2  # for which work is expected again; the second covers one that was short or missed
 _NAMES_MAX = 64  # a script may put the step into the name
@@ -42,7 +43,7 @@ class LongWork:
 
     def begin_generation(self, generation: int, grace_s: float) -> None:
         """Forget all work, and use this generation's key in the store."""
-        self.long_s = grace_s * _GRACE_SHARE
+        self.long_s = max(grace_s * _GRACE_SHARE, _LONG_S_MIN)
         self.expected = ()
         self._key = f"ftrain/long-work/{generation}"
         self._long = {}

@@ -15,6 +15,8 @@ import warnings
 from collections.abc import Container, Iterable, Iterator
 from types import FrameType
 
+from ftrain.runtime.base.failures import loop_frame
+
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 _SIMPLE = (ast.Expr, ast.Assign, ast.AugAssign, ast.AnnAssign)
 _GOOD_EXIT = re.compile(r"(sys\.exit|exit|quit|raise SystemExit)(\(0?\))?")
@@ -25,17 +27,14 @@ class LoopExits:
     """The exits of the loop that iterates the calling generator.  It keeps no frame alive."""
 
     def __init__(self) -> None:
-        frame = inspect.currentframe()
-        frame = frame and frame.f_back
-        while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-            frame = frame.f_back  # also a wrapper, such as a progress bar
+        frame = loop_frame()
         self._code = frame and frame.f_code
         self._loop = _loop_of(frame) if frame is not None else None
         self.source = self._loop
         """The loop, if its source was found."""
-        self.in_source = self._loop is not None and any(exits_in(self._loop.body))
+        self.has_exit = self._loop is not None and any(exits_in(self._loop.body))
         """Whether the loop's source has an exit."""
-        self.before_update = self._loop is None or self.in_source
+        self.before_update = self._loop is None or self.has_exit
         """Whether the loop may be left before the step's update."""
         if self._loop is not None and _calls(self._loop.iter, _ENDS_EARLY):
             self._loop, self.before_update = None, True

@@ -343,7 +343,7 @@ class Boundary:
         differ between ranks.
         """
         writes = _writes(tensors) if counted else None
-        return cls(step, tensors, small, collectives, writes, _versions(tensors))
+        return cls(step, tensors, small, collectives, writes, write_counts(tensors))
 
     @classmethod
     def quick(cls, run: RunState, fleet: Mapping[str, Any], collectives: int) -> Boundary:
@@ -351,7 +351,7 @@ class Boundary:
         tensors, small = run.describe(fleet, quick=True)
         witnesses = run.training.write_witnesses()
         changes = run.training.layout_changes
-        versions = _versions(witnesses)
+        versions = write_counts(witnesses)
         return cls(run.step, tensors, small, collectives, None, versions, changes, witnesses)
 
     def written(self) -> str:
@@ -359,7 +359,7 @@ class Boundary:
         if gone := next((one.name for one in self.tensors if one.gone), ""):
             return gone
         tensors = self.tensors if self.witnesses is None else self.witnesses
-        counts = zip(tensors, self.versions, _versions(tensors), strict=False)
+        counts = zip(tensors, self.versions, write_counts(tensors), strict=False)
         changed = (one for one, then, now in counts if then != now)
         others = self.writes is None  # else :meth:`stands` decides about those of no optimizer
         return next((one.name for one in changed if others or one.changes is Changes.IN_STEP), "")
@@ -379,10 +379,11 @@ class Boundary:
 
 
 def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
-    return _versions([one for one in tensors if one.changes is not Changes.IN_STEP])
+    return write_counts([one for one in tensors if one.changes is not Changes.IN_STEP])
 
 
-def _versions(tensors: Sequence[StateTensor]) -> tuple[int, ...]:
+def write_counts(tensors: Sequence[StateTensor]) -> tuple[int, ...]:
+    """How often torch has seen each tensor written in place."""
     try:
         return tuple(map(attrgetter("counter._version"), tensors))
     except RuntimeError:  # an inference tensor has no version counter

@@ -21,9 +21,9 @@ from ftrain.comms.telemetry import Word
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.random_state import random_state, set_random_state
-from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.run_state import RunState, write_counts
 from ftrain.runtime.state.user_state import remember
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import Stage, StepLifecycle, no_batch
 from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head
 from ftrain.runtime.step.loop_marks import Mark
 
@@ -40,7 +40,7 @@ class EpochLoop:
         self._end = end or LoopEnd(lifecycle)
         self._exits: LoopExits | None = None
         self._left: Mark | None = None  # while an epoch is re-entered whose steps were left
-        self._ended: tuple[int, float, list[int]] | None = None  # step, time and counts of writes
+        self._ended: tuple[int, float, tuple[int, ...]] | None = None  # step, time, write counts
         self._run = lifecycle.run
         self._count = count
         self._first_step = 0  # of the current epoch in this process
@@ -84,7 +84,7 @@ class EpochLoop:
         self._undo_second_run()
         if self._ended is not None:
             self._note_work(*self._ended)
-        if self._lifecycle.begin_step(draw if self._left is None else iter(()).__next__):
+        if self._lifecycle.begin_step(draw if self._left is None else no_batch):
             return True
         if self._is_last:
             self._lifecycle.keep_last()
@@ -110,20 +110,19 @@ class EpochLoop:
     def _needs_snapshot(self) -> bool:
         """Whether the end of this epoch does.  An exit may follow a write, such as of the best
         weights, and in an epoch that outlasts the snapshot interval one more costs little."""
-        may_end = self._is_last or (self._exits is not None and self._exits.in_source)
+        may_end = self._is_last or (self._exits is not None and self._exits.has_exit)
         if may_end or not self._run.long_work.is_short(_BETWEEN_EPOCHS):
             return True
         return self._lifecycle.generation.page[Word.KEPT_STEP] > self._first_step
 
-    def _note_work(self, step: int, began_s: float, writes: list[int]) -> None:
+    def _note_work(self, step: int, began_s: float, writes: tuple[int, ...]) -> None:
         """Code that writes to the state counts as long: a stop after it could not save the step."""
         self._ended = None
         seconds = time.monotonic() - began_s if writes == self._count_writes() else math.inf
         self._run.long_work.done(_BETWEEN_EPOCHS, step, seconds)
 
-    def _count_writes(self) -> list[int]:
-        counters = (one.counter for one in self._run.training.write_witnesses())
-        return [one._version for one in counters if not one.is_inference()]
+    def _count_writes(self) -> tuple[int, ...]:
+        return write_counts(self._run.training.write_witnesses())
 
     def _has(self, epoch: int) -> bool:
         return self._count is None or epoch < self._count

@@ -16,7 +16,7 @@ import copy
 import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -78,6 +78,11 @@ class Stage(Enum):
 def _unknown_loop() -> bool:
     """The default of ``may_end_late``: any code may run between two steps, or end the loop."""
     return True
+
+
+def no_batch() -> NoReturn:
+    """A ``draw`` for a loop that is to end without another step."""
+    raise StopIteration
 
 
 class StepLifecycle:
@@ -581,9 +586,9 @@ class StepLifecycle:
         if self.stage in (Stage.BETWEEN_STEPS, Stage.FINISHED):  # maybe no step follows
             self.keep_update()
             self.generation.backend.drain()
-            self.serve_request()
+            self.serve_save_request()
 
-    def serve_request(self) -> None:
+    def serve_save_request(self) -> None:
         """No step may follow: if the script has called ``save()``, write the newest snapshot."""
         if self.generation.page[Word.SAVE_STEP] and not self.has_unsaved_update:
             self.generation.checkpoint_snapshot()
@@ -668,7 +673,7 @@ class StepLifecycle:
 
     def pass_loop(self) -> None:
         """The restored run has left this loop already: run the checks of a loop without a step."""
-        self.begin_step(iter(()).__next__)
+        self.begin_step(no_batch)
         for call in self._on.before_finish:
             call()
 
@@ -883,7 +888,7 @@ class StepLifecycle:
         for call in self._on.before_finish:
             call()
         self.keep_last()
-        self.serve_request()
+        self.serve_save_request()
         if complete:
             self.generation.backend.drain()
             self.strategy.finish()

@@ -176,7 +176,7 @@ class LoopEnd:
             if lifecycle.has_unsaved_update and self._all_ranks_are_at(self._run.step):
                 lifecycle.break_off()
             lifecycle.abandon_step()
-            lifecycle.serve_request()
+            lifecycle.serve_save_request()
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
@@ -300,7 +300,7 @@ def _how_left(head: Place) -> tuple[_Reason, Place]:
     if (frame := loop_frame()) is None:
         return _Reason.EXCEPTION, None
     place = frame.f_code, frame.f_lasti
-    if place == head:  # at the head of a loop inside it, an iterator has raised
+    if place == head:  # only this loop's own: at the head of an inner one, it would be an error
         return _Reason.ITERATOR, place
     if left_by_break():
         on_line = (

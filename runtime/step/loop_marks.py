@@ -20,7 +20,7 @@ class Mark(NamedTuple):
 
     condition: str  # of the exit; "" if it can't be evaluated
     indices: dict[str, int]  # the loop's own variables, such as the step
-    exits: bool = False  # the script, with code 0
+    exits: bool = False  # it was left by sys.exit(0)
     in_epoch: bool = False  # a resumed run enters the epoch, for the code after its steps
     ends_training: bool = True  # else the loop over epochs goes on
     last_epoch: bool = False
