@@ -64,6 +64,10 @@ class RestartDiffersError(UsageError):
     """A repeated step differs from its first run, and ``recovery.check`` is ``stop``."""
 
 
+class NewStartError(FtrainError):
+    """A rank asks the launcher to run the script again.  The script never sees it."""
+
+
 class StartedOverError(FtrainError):
     """A restarted script has not resumed, and would overwrite its own checkpoints."""
 

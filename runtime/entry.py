@@ -81,6 +81,10 @@ def save_last_step(error: SystemExit | None) -> None:
 
 def after_success() -> None:
     """The script has ended with code 0, which may be its reaction to a stop signal."""
+    if is_loaded():
+        from ftrain.runtime.extensions.experiment.program import PROGRAM
+
+        PROGRAM.succeeded = not STOPS.signalled
     STOPS.after_script()
 
 

@@ -173,7 +173,8 @@ class Session:
         assign_data(position, environment, shard_data)
         run = RunState(training, position, total_steps, None, saving.data_stage, total_updates)
         run.start = start_of(start_step, start_updates, passes or 1, replicas)
-        self._run, training.owner = run, Experiment(run, environment, directory, call)
+        settings = {"seed": seed, "accumulate": accumulate, "batch_policy": batch_policy}
+        self._run, training.owner = run, Experiment(run, environment, directory, call, settings)
         PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(environment, run, batch, replicas, scaler, installed())
@@ -514,6 +515,7 @@ class Session:
                 self._end.script_done(error, in_loop=in_loop and lifecycle.stage is Stage.IN_STEP)
                 if lifecycle.updated:
                     lifecycle.warn(f"step {self.step} is not saved, because it has not ended")
+                self._run.training.owner.skips_loop = lifecycle.stage is Stage.NEW
                 if self._run.finished:  # a restart after the last step never enters the loop
                     lifecycle.start()
                 lifecycle.finish(complete=self._run.finished)

@@ -76,6 +76,7 @@ class FailureKind(StrEnum):
     RESIZE = "resize"  # the same, but caused by the job's new size
     UNSAVED = "unsaved"  # it finished, but its last checkpoint was not written
     STARTED_OVER = "started_over"  # the script has not loaded its own checkpoint
+    NEW_START = "new_start"  # no failure: it asks to run the script again
     RESTORE = "restore"  # the snapshot or checkpoint could not be restored
     LOSS = "loss"  # not finite soon after a restore
     OOM = "oom"  # killed for lack of host memory

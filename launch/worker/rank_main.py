@@ -28,6 +28,7 @@ from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.environment import RankContext, launch_context, rank_environment, variable
 from ftrain.comms.errors import (
     MemoryShortError,
+    NewStartError,
     NoSnapshotsError,
     NumericsError,
     RestoreError,
@@ -229,6 +230,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head = "restore", str(error)
     elif isinstance(error, NoSnapshotsError):
         kind, head = "memory", str(error)
+    elif isinstance(error, NewStartError):
+        kind, head = "new_start", str(error)
     elif isinstance(error, StartedOverError):
         kind, head = "started_over", str(error)
     elif isinstance(error, _MISTAKES):

@@ -34,7 +34,7 @@ from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, Traine
 from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state
 from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
-from ftrain.runtime.integrations import trainer_work
+from ftrain.runtime.integrations import trainer_settings, trainer_work
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
@@ -165,9 +165,18 @@ class StepDriver:
         assert isinstance(owner, Experiment)
         return owner
 
+    @property
+    def earlier_output(self) -> str:
+        """The folder with the checkpoints of a trainer that had finished before; else ""."""
+        choice = self._experiment.choice
+        return choice.folder if choice else ""
+
     def called(self, name: str, trainer: object = None) -> None:
         """The program calls its training method or function."""
-        self.call = TrainerCall(name, loop_variables(), output_of(trainer))
+        self.call = call = TrainerCall(name, loop_variables(), output_of(trainer))
+        call.parts = trainer_settings.parts_of(trainer)
+        call.overrides = bool(self.arguments["override_hyperparameters"])
+        call.overrides |= self.environment.config.checkpoint.override_hyperparameters
 
     def require_unused(self, call: str) -> None:
         """Raise SessionError if this trainer has trained already."""
@@ -615,7 +624,7 @@ class StepDriver:
             "before": self._before_pause,
         }
         if not paused:
-            self._experiment.end()
+            self._experiment.end(in_step=self._step_done and lifecycle.stage is Stage.IN_STEP)
         if self._step_done:
             self._end_step()
         self._proceed()

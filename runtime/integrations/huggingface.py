@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -20,7 +21,7 @@ from torch.utils.data import DataLoader
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.integrations import next_steps, trainer_work
+from ftrain.runtime.integrations import next_steps, trainer_settings, trainer_work
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
@@ -119,6 +120,7 @@ class HuggingFaceAdapter:
         )
         call.seed, call.batch = str(args.seed), str(args.per_device_train_batch_size)
         call.settings = dict(vars(args))
+        trainer_settings.describe_huggingface(call, self._trainer)
         call.datasets, call.skips_checkpoint = [self._trainer.train_dataset], False
 
     def _without_checkpoint(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:
@@ -413,6 +415,11 @@ class HuggingFaceAdapter:
         self._driver.finish(epoch_done=self._epoch_done(), below_limit=below_limit)
         self._patches.close()  # callbacks may save the arguments
         self._progress.correct_total_loss()
+        if state.best_model_checkpoint and (folder := self._driver.earlier_output):
+            # It may have been moved, or be relative to another working directory.
+            best = os.path.join(folder, os.path.basename(state.best_model_checkpoint))
+            if os.path.isdir(best) and best != os.path.abspath(state.best_model_checkpoint):
+                state.best_model_checkpoint = best
         return finalize(trial, samples, self._progress.start_time(start))
 
 

@@ -46,6 +46,7 @@ class TitanAdapter:
                 "trainer.train() was called a second time, and would resume the first call's run: "
                 "create a new trainer for each phase"
             )
+        self._attachment.driver.call.parts = {"config": self._trainer.config}
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
             patches.wrap(self._trainer, "train_step", self._train_step)

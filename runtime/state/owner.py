@@ -19,6 +19,7 @@ class Owner:
 
     reads_plan = True  # False: this process has replaced the snapshot that its restore plan names
     is_trainer = False
+    skips_loop = False  # the script closes its Session without having entered a loop
 
     def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
         """Whether to restore this state; the same on all ranks.  Raises StateError to refuse it."""

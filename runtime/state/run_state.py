@@ -224,7 +224,8 @@ class RunState:
         self.restored_spikes = small.get("spikes", {})
         self.restored_overflows = small.get(overflows.STATE_KEY, {})
         self._load_position(small)
-        if rank == 0 and self.training.hyperparameters.message:
+        trains_on = self.training.owner.is_trainer or not self.finished
+        if rank == 0 and trains_on and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
         self.unsaved_optimizer = small.get("unsaved_optimizer", "")
         if rank == 0 and self.unsaved_optimizer:

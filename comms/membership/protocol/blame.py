@@ -28,6 +28,7 @@ _SCRIPT_KINDS = (
     FailureKind.USAGE,
     FailureKind.UNSAVED,
     FailureKind.STARTED_OVER,
+    FailureKind.NEW_START,
     FailureKind.RESTORE,
     FailureKind.LOSS,
     FailureKind.DESYNC,

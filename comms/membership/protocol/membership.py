@@ -85,6 +85,7 @@ from ftrain.comms.membership.protocol.records import (
     end_for_replay,
     end_on_purpose,
     follow_ruling,
+    grant_new_start,
     hopeless_start,
     judge_own_checkpoint,
     with_new_count,
@@ -1051,6 +1052,11 @@ class Membership:
         return self._roster.trouble(self._places, self._hard.epoch, started=started, parks=parks)
 
     def _break(self, trouble: Trouble) -> None:
+        self._hard, why = grant_new_start(self._hard, self._committed.newest, trouble)
+        if why:
+            self._say("info", why, {"epoch": self._hard.epoch})
+            self._enter(Event.BROKEN, why)
+            return
         cause = trouble.describe(self._places)
         counted = self.counted_step
         replayed, hard = self._hear_failed_step(trouble), self._hard

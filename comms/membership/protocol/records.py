@@ -26,6 +26,7 @@ from ftrain.comms.protocol.messages import (
 EXIT_FAILED = 1
 EXIT_SAVED = 75  # EX_TEMPFAIL: saved, run me again
 EXIT_FORCED = 130
+_NEW_STARTS_MAX = 2  # in a launch; a further one counts as a failure
 _HANG_KINDS = (FailureKind.GIL, FailureKind.STALL, FailureKind.DESYNC)
 
 
@@ -90,6 +91,7 @@ class MembershipHard:
     size: SizeState = field(default_factory=SizeState)
     formations: int = 0  # made so far
     rollbacks: int = 0  # of those, in place
+    new_starts: int = 0  # of those, because the ranks have asked for it
     base: VersionId | None = None  # newest committed when `epoch` was granted
     failures_in_row: int = 0  # at one step, or with no newly committed version in between
     failed_at: int = -1  # highest boundary that any rank had come to at the newest one
@@ -187,6 +189,18 @@ def end_on_purpose(hard: MembershipHard, committed: VersionId | None) -> Members
     """``hard.epoch`` ends for a swap, which is no failure; its progress still breaks a row."""
     row = 0 if _committed_since_grant(hard, committed) else hard.failures_in_row
     return replace(hard, judged_epoch=hard.epoch, failures_in_row=row, unreachable=())
+
+
+def grant_new_start(
+    hard: MembershipHard, committed: VersionId | None, trouble: Trouble
+) -> tuple[MembershipHard, str]:
+    """End ``hard.epoch`` without a failure if the ranks only ask for that; and their reason."""
+    asking = [f for f in trouble.failures if f.kind == FailureKind.NEW_START]
+    telling = trouble.telling()
+    only_that = len(telling.failures) == len(asking) and not telling.losses().nodes
+    if not (asking and only_that) or hard.ending or hard.new_starts >= _NEW_STARTS_MAX:
+        return hard, ""
+    return replace(end_on_purpose(hard, committed), new_starts=hard.new_starts + 1), asking[0].cause
 
 
 def follow_ruling(hard: MembershipHard, ruling: Ruling) -> MembershipHard:

@@ -12,10 +12,16 @@ from typing import Any
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment.differences import (
+    Circumstances,
+    Difference,
+    differences,
+    listed,
+)
 from ftrain.runtime.extensions.experiment.place import is_same_output
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity
-from ftrain.runtime.extensions.experiment.rules import Changes
+from ftrain.runtime.extensions.experiment.rules import Changes, Situation
 from ftrain.runtime.extensions.experiment.weights import Weights
 from ftrain.runtime.state.data.dataset_summary import (
     datasets_of,
@@ -42,6 +48,7 @@ def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> 
         "position": position,
         "output": call.output,
         "output_from_run": from_run,
+        "directory": os.fsencode(os.getcwd()).decode(errors="replace"),
         "limits": call.limits or [],
         "seed": call.seed,
         "batch": call.batch,
@@ -98,28 +105,57 @@ def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def changes_of(saved: Identity, now: Identity) -> Changes:
+def changes_of(saved: Identity, now: Identity, situation: Situation = Situation()) -> Changes:
     """How ``now`` differs from ``saved``, weights aside.  Settings may follow the world size."""
     same_size, both_trainers = saved.world_size == now.world_size, saved.trainer and now.trainer
     is_other_model = same_size and now.topology and saved.topology != now.topology
     output = (
         "" if is_same_output(saved, now) else _was("the output folder", saved.output, now.output)
     )
+    found: list[Difference] = []
+    if saved.configuration and now.configuration:
+        circumstances = circumstances_of(saved, now, situation)
+        found = differences(saved.configuration, now.configuration, circumstances)
+        settings = listed(found)
+    else:
+        settings = _first_change(saved.settings, now.settings) if same_size else ""
     return Changes(
         loop=_first_change(saved.loop, now.loop),
         trainer=_was("the trainer", saved.trainer, now.trainer) if both_trainers else "",
         output=output,
         model="the model's parameters or their shapes" if is_other_model else "",
         data=_data_change(saved, now),
-        settings=_first_change(saved.settings, now.settings) if same_size else "",
+        settings=settings,
+        differences=tuple(found),
         seed=_was("the seed", saved.seed, now.seed),
         batch=_was("the batch size", saved.batch, now.batch) if same_size else "",
-        limits="the limit" if same_size and now.limits and saved.limits != now.limits else "",
+        limits=_limit_change(saved, now) if same_size else "",
+    )
+
+
+def circumstances_of(saved: Identity, now: Identity, situation: Situation) -> Circumstances:
+    """What may explain other settings.  A program that skips trainers has other ones in a restart."""
+    return Circumstances(
+        growth=now.world_size / saved.world_size if saved.world_size else 1.0,
+        other_limit=saved.limits != now.limits,
+        restart=situation.restart and saved.position == now.position,
+        seeded=situation.seeded,
+        directories=(saved.directory, now.directory),
     )
 
 
 def _was(what: str, before: str, after: str) -> str:
     return f"{what} is {after}, and was {before}" if before and after and before != after else ""
+
+
+def _limit_change(saved: Identity, now: Identity) -> str:
+    if not now.limits or saved.limits == now.limits:
+        return ""
+    before, after = (
+        " or ".join(f"{limit:.12g}" for limit in one.limits if limit is not None)
+        for one in (saved, now)
+    )
+    return _was("the limit", before, after) or "the limit"
 
 
 def _first_change(before: Mapping[str, str], after: Mapping[str, str]) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+import weakref
 from contextlib import nullcontext, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -11,13 +13,18 @@ from msgspec.structs import replace
 
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.errors import FtrainError, StateError
+from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
+from ftrain.runtime.base.attempts import is_later_launch
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment.outputs import forget_output, record_output
 from ftrain.runtime.extensions.experiment.ownership import Experiment, Source
-from ftrain.runtime.extensions.experiment.program import PROGRAM
+from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Record, write_trainers
+from ftrain.runtime.extensions.experiment.set_up import describe_models
 from ftrain.runtime.extensions.experiment.weights import thinned
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
@@ -39,6 +46,7 @@ class ExperimentObserver(StepObserver):
         self._experiment, self._history = experiment, experiment.history
         self._is_first, self._finished = experiment.choice is None, False
         self._first_step = -1
+        self._began_s = time.time()
 
     def ready(self) -> None:
         """The state is restored."""
@@ -47,6 +55,8 @@ class ExperimentObserver(StepObserver):
         self._first_step = self._run.step
         if experiment.call is not None and self._generation.environment.context is not None:
             PROGRAM.generation = self._generation
+        if experiment.call is None and experiment.unlike.texts():  # it may never enter its loop
+            PROGRAM.at_end(partial(_name_differences, weakref.ref(experiment)))
         if experiment.call is None or not self._is_first:
             return
         if not history.has_trained:
@@ -60,7 +70,18 @@ class ExperimentObserver(StepObserver):
             history.has_trained = True
             history.trained |= set() if choice.finished else {choice.number}
             self._write(experiment.record)
+        if self._writes and not choice.finished:
+            forget_output(self._claimed_directory(), choice.number)
         self._generation.report_waiting(None)
+
+    def loop_started(self) -> None:
+        """The script is at its loop."""
+        self._experiment.loop_began()
+
+    def step_began(self, now_ns: int) -> None:
+        """The run continues."""
+        self._mute("step_began")
+        self._experiment.name_differences(trains=True)
 
     def objection(self, *, regroup: bool) -> str:
         """A new process would have to pass the earlier trainers without the other ranks."""
@@ -69,17 +90,20 @@ class ExperimentObserver(StepObserver):
 
     def before_finish(self) -> None:
         """Raises StateError if a complete run would stand in for another experiment."""
-        if self._experiment.doubt and self._run.step == self._first_step:
-            raise StateError(self._experiment.doubt)
+        if self._run.step == self._first_step:
+            self._experiment.require_same()
         self._finished = True
 
     def close(self) -> None:
         """Leave what the next trainer needs."""
         experiment, history, step = self._experiment, self._history, self._run.step
         if self._first_step < 0 or experiment.call is None:
+            experiment.name_differences(trains=False)
             return
         if self._run.finished:
             experiment.end()
+        if self._finished and self._generation.environment.rank == 0:
+            self._note_results(experiment.call)
         if experiment.record.ended or self._generation.environment.context is not None:
             history.used.add(experiment.record.number)
         else:  # without a launcher, a further call continues it
@@ -92,6 +116,33 @@ class ExperimentObserver(StepObserver):
         if isinstance(self._generation.backend, SnapshotBackend) and captured >= 0:
             history.snapshot = VersionId(self._generation.backend.epoch, captured)
         self._write(replace(record, last_step=step) if record.ended else record)
+
+    def _note_results(self, call: TrainerCall) -> None:
+        """Note what the trainer has written to its model's attributes and to its output folder."""
+        experiment, record = self._experiment, self._experiment.record
+        before = record.identity.configuration
+        after = guarded(FINGERPRINTS)(describe_models)(self._run) if before else None
+        self._history.written |= {k for k, text in (after or {}).items() if before.get(k) != text}
+        folder = experiment.choice and experiment.choice.folder
+        folder = folder or call.folder() or call.output
+        if (
+            self._writes
+            and record.ended
+            and not self._generation.environment.config.fleet.coordinator
+        ):
+            directory, began_s = self._claimed_directory(), self._began_s
+            record_output(directory, record.number, folder, began_s, script_ended=False)
+            PROGRAM.at_end(
+                lambda: record_output(
+                    directory, record.number, folder, began_s, script_ended=PROGRAM.succeeded
+                )
+            )
+
+    @property
+    def _writes(self) -> bool:
+        environment = self._generation.environment
+        is_warm_up = environment.context is not None and environment.context.formation.warm_up
+        return environment.rank == 0 and environment.config.checkpoint.enabled and not is_warm_up
 
     def _planned_snapshot(self) -> VersionId | None:
         context = self._generation.environment.context
@@ -168,8 +219,16 @@ class ExperimentObserver(StepObserver):
                 f"the last {lacking} steps of {previous.name} are in no checkpoint, so it trains "
                 "them again if the program runs it again"
             )
-        ended = (previous.ended or previous.returned) and is_saved  # the program goes on after it
+        # A program that goes on after a paused trainer is done with it.  Another launch is not.
+        is_later = is_later_launch(self._generation.environment, previous.launch)
+        went_on = previous.returned and (self._history.count > 1 or not is_later)
+        ended = (previous.ended or went_on) and is_saved
         return replace(previous, checkpoint=key, ended=ended)
+
+
+def _name_differences(reference: weakref.ref[Experiment]) -> None:
+    if (experiment := reference()) is not None:
+        experiment.name_differences(trains=False)
 
 
 @observer(Order.PROGRESS + 3)

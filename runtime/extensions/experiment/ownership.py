@@ -7,12 +7,12 @@ pinned checkpoints.  Rank 0 chooses for all ranks, and each rank checks what it 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
 from dataclasses import replace as changed
 from enum import StrEnum, auto
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -24,29 +24,41 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
-from ftrain.runtime.base.patching.switches import is_on
-from ftrain.runtime.extensions.experiment import records
+from ftrain.runtime.base.patching.switches import guarded, is_on
+from ftrain.runtime.extensions.experiment import messages, records
 from ftrain.runtime.extensions.experiment.changes import (
     SOURCE_CHANGED,
     changes_of,
+    circumstances_of,
     identify,
     place_of,
 )
+from ftrain.runtime.extensions.experiment.differences import OPTIMIZER, UNKNOWN, listed
+from ftrain.runtime.extensions.experiment.outputs import Outputs
+from ftrain.runtime.extensions.experiment.place import is_same_output
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.rules import (
     Changes,
     Match,
+    OtherWeights,
     Situation,
     Verdict,
     best_match,
     is_extended,
+    is_shortened,
     judge,
     stands_in,
+)
+from ftrain.runtime.extensions.experiment.set_up import (
+    LoopValues,
+    describe_set_up,
+    lines_of_callers,
 )
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import Owner, ReadSaved
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.step.generation import note
@@ -73,23 +85,60 @@ class Choice(msgspec.Struct, frozen=True):
     path: str = ""  # of the checkpoint's manifest
     finished: bool = False  # it trains no more
     refusal: str = ""
+    histories: bytes = b""  # see Histories.choose()
+    folder: str = ""  # where a finished trainer's output is
+
+
+class Histories(Protocol):
+    """The trackers' records, of which each experiment has its own."""
+
+    def choose(
+        self,
+        number: int,
+        saved: Collection[int],
+        passed: Collection[int],
+        replaced: Collection[int],
+    ) -> bytes:
+        """On rank 0: which one belongs to this trainer."""
+
+    def enter(self, chosen: bytes) -> None:
+        """Use that one.  Restarts the ranks if the script has already used another."""
+
+    def put_back(self) -> None:
+        """Undo what the script has written to the saved experiment's folders."""
 
 
 class Experiment(Owner):
-    """Chooses a Session's saved state.  ``call``: the trainer that created the Session, if any."""
+    """Chooses a Session's saved state.
+
+    Args:
+        call: the trainer that created the Session, if any.
+        arguments: those of the script's own Session that reach the training.
+    """
 
     def __init__(
-        self, run: RunState, environment: RankEnvironment, directory: str, call: TrainerCall | None
+        self,
+        run: RunState,
+        environment: RankEnvironment,
+        directory: str,
+        call: TrainerCall | None,
+        arguments: Mapping[str, Any] | None = None,
     ) -> None:
         self.environment, self.directory, self.call = environment, directory, call
         self.history = history = PROGRAM.history(directory) if call else History()
         self.choice: Choice | None = None
         self.earlier: list[Record] = []  # on rank 0
         self.doubt = ""  # why the restored state can't be the result, if no step follows
+        self.unlike = Changes()  # that the restored state is used with, until they are named
+        self.histories: Histories | None = None
         self.is_trainer = call is not None
         self.reads_plan = not (history.has_trained and environment.context is not None)
         self._run, self._is_open, self._first_step = run, False, 0
+        self._arguments = TrainerCall(parts={"Session": arguments})
+        self._set_up_lines = {} if call else lines_of_callers()
         self._now, self._weights = identify(run, call or TrainerCall(), history.count, environment)
+        self._descriptions: dict[bool, dict[str, str]] = {}  # by whether it is in full
+        self._continuing = self._now  # with the description that the own record was compared with
         attach = environment.context is not None and environment.config.launch.attach
         self.record = Record(identity=self._now, launch=launch_of(environment), attach=attach)
         self._saved: list[Record] = [] if self.reads_plan else history.records
@@ -113,17 +162,23 @@ class Experiment(Owner):
         """The run's step at which this trainer has trained last."""
         return self._own_last_step if self.only_restores else self._run.step
 
-    def end(self) -> None:
-        """The trainer has finished.  If a lower limit has left it no step, it may yet go on."""
-        if self._run.step > self._first_step:
+    def end(self, *, in_step: bool = False) -> None:
+        """The trainer has finished, perhaps ``in_step``: with one that is yet to be counted.
+
+        If a lower limit has left it no step, it may yet go on.
+        """
+        if in_step or self._run.step > self._first_step:
             self.record = replace(self.record, ended=True)
 
     def state(self) -> bytes:
         """See :meth:`Owner.state`."""
         if self._run.finished and self._run.step > self._first_step:  # the limit may yet be raised
             return records.encode([*self.earlier, replace(self.record, ended=True)])
-        if self._encoded is None or self._encoded[0] is not self.record:
-            self._encoded = self.record, records.encode([*self.earlier, self.record])
+        record = self.record
+        if self.call is None and self._own is not None and self._run.step == self._first_step:
+            record = self._own  # nothing was trained with this launch's settings
+        if self._encoded is None or self._encoded[0] is not record:
+            self._encoded = record, records.encode([*self.earlier, record])
         return self._encoded[1]
 
     # ---- the restore
@@ -183,6 +238,8 @@ class Experiment(Owner):
         self._is_open = self.reads_plan = True
         if own is not None:
             self.record = self._continued(own)
+        else:
+            self.record = replace(self.record, identity=self._described(None, Situation()))
         if choice.source is Source.NEWEST:
             self.earlier, offset = self._saved[:-1], self.record.offset
         else:
@@ -200,8 +257,12 @@ class Experiment(Owner):
         if choice.finished:
             run.total_steps = min(run.step, run.total_steps or run.step)
         self._weights = None  # its views would keep GPU memory allocated
+        self._descriptions.clear()
+        (self.call or self._arguments).parts = {}
         for text in self._notes:
             note(text)
+        if self.call is not None:  # a Session's loop may yet be refused
+            self.name_differences(trains=not choice.finished)
 
     def _continued(self, own: Record) -> Record:
         """``own`` updated for this launch.  The weights stay those that training began with."""
@@ -211,7 +272,7 @@ class Experiment(Owner):
         data = self._now.data or own.identity.data
         return replace(
             own,
-            identity=replace(self._now, weights=own.identity.weights, data=data),
+            identity=replace(self._continuing, weights=own.identity.weights, data=data),
             launch=self.record.launch,
             attach=self.record.attach,
             accepted=accepted,
@@ -234,7 +295,9 @@ class Experiment(Owner):
         )
         self.choice = msgspec.json.decode(shared, type=Choice) if shared else None
         if self.choice and self.choice.refusal:
-            raise StateError(self.choice.refusal)
+            self.refuse(self.choice.refusal)
+        if self.choice and self.choice.histories and self.histories is not None:
+            self.histories.enter(self.choice.histories)
         return self.choice.source if self.choice else None
 
     def _decide(self, read: ReadSaved | None, *, can_switch: bool) -> Choice:
@@ -243,17 +306,53 @@ class Experiment(Owner):
         copies = () if newest.ended else records.read_trainers(self.directory)
         if any(one.returned and one.number == newest.number for one in copies):
             newest = self._saved[-1] = replace(newest, returned=True)
-        match = _best(
-            self._saved,
-            now,
-            self.history,
-            self.environment,
-            lambda one, situation: self._changes(one, situation, read if one is newest else None),
-        )
+        outputs = Outputs.read(self.directory)
+
+        def compare(record: Record, situation: Situation) -> Changes:
+            changes = self._changes(record, situation, read if record is newest else None)
+            if situation.restart or changes.loop or changes.output or changes.settings:
+                return changes
+            return changed(changes, gone=self._missing_output(record, outputs))
+
+        match = _best(self._saved, now, self.call, self.history, self.environment, compare)
         if match is not None and match.verdict is Verdict.REFUSED:
-            return Choice(
-                refusal=self._refusal(match.record, match.changes, complete=match.record.ended)
-            )
+            saved, changes = match.record, match.changes
+            text = messages.refusal(self.environment, saved, changes, complete=saved.ended)
+            return Choice(refusal=text)
+        choice = self._choice_for(match, can_switch=can_switch)
+        if choice.finished and match and (output := outputs.trainers.get(choice.number)):
+            folder = output.located(match.record.identity.output, now.output)
+            choice = replace(choice, folder=folder)
+        if self.histories is None or choice.refusal or not can_switch:
+            return choice
+        numbers = {one.number for one in self._saved}
+        replaced = numbers if outputs.script_ended else self._replaced()
+        chosen = self.histories.choose(choice.number, numbers, self.history.used, replaced)
+        return replace(choice, histories=chosen)
+
+    def _missing_output(self, saved: Record, outputs: Outputs) -> str:
+        """A script that asks to resume from its own checkpoint does not mean to start afresh."""
+        assert self.call is not None
+        resumes = self.call.expects_state and self.call.skips_checkpoint
+        output = outputs.trainers.get(saved.number)
+        if resumes or output is None or not (saved.ended and is_on(FINGERPRINTS)):
+            return ""
+        return output.missing(output.located(saved.identity.output, self._now.output))
+
+    def _replaced(self) -> set[int]:
+        """The earlier launches' trainers that a new one stands instead of, and does not follow."""
+        now, is_first = self._now, not self.history.count
+        newest = {one.number: one for one in self._saved if one.number not in self.history.used}
+        return {
+            number
+            for number, one in newest.items()
+            if one.launch != self.record.launch and one.identity.loop == now.loop
+            if is_first or is_same_output(one.identity, now)
+        }
+
+    def _choice_for(self, match: Match | None, *, can_switch: bool) -> Choice:
+        assert self.call is not None
+        newest, now = self._saved[-1], self._now
         number = max(one.number for one in self._saved) + 1
         choice, why = Choice(Source.NONE, number), "it has no state in this run yet"
         if match is not None and match.verdict is Verdict.OWN:
@@ -276,12 +375,13 @@ class Experiment(Owner):
 
     def _obstacle(self, choice: Choice, *, can_switch: bool) -> str:
         assert self.call is not None
+        new_run = messages.new_run(self.environment)
         if self.environment.config.fleet.coordinator or not can_switch:
-            return f"this job can't change to another trainer: {self._new_run()}"
+            return f"this job can't change to another trainer: {new_run}"
         if choice.source is Source.CHECKPOINT:
             return ""
         if self.call.expects_state and self.call.skips_checkpoint:
-            return f"its own checkpoint was left out in favour of the run's: {self._new_run()}"
+            return f"its own checkpoint was left out in favour of the run's: {new_run}"
         place = self._now.position, self._now.loop, self.record.launch
         same = [r for r in self._saved if (r.identity.position, r.identity.loop, r.launch) == place]
         if self.environment.context is not None and len(same) >= _REPEATS_MAX:
@@ -307,9 +407,30 @@ class Experiment(Owner):
 
     # ---- each rank's check
 
+    def _described(self, saved: Record | None, situation: Situation) -> Identity:
+        """This set-up, to compare with ``saved``.  A restart reads little, and takes the rest."""
+        now, before = self._now, saved.identity if saved else Identity()
+        if self.call is not None and self.environment.rank:  # rank 0 decides for a trainer
+            return now
+        is_same_place = (before.position, before.world_size) == (now.position, now.world_size)
+        in_full = not (situation.restart and is_same_place and before.configuration)
+        if in_full not in self._descriptions:
+            describe = guarded(FINGERPRINTS)(describe_set_up)
+            found = describe(self._run, self.call or self._arguments, in_full=in_full)
+            written = dict.fromkeys(self.history.written, UNKNOWN)
+            self._descriptions[in_full] = {} if found is None else found | written
+        found = self._descriptions[in_full]
+        if in_full:
+            return replace(now, configuration=found)
+        configuration = before.configuration | found
+        return replace(now, configuration=configuration, loop_values=before.loop_values)
+
     def _changes(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Changes:
-        changes, weights = changes_of(saved.identity, self._now), self._weights
-        if weights is None or saved.identity.weights == self._now.weights:
+        now, weights = self._described(saved, situation), self._weights
+        changes = changes_of(saved.identity, now, situation)
+        if not self._compares_settings(saved):
+            changes = changed(changes, settings="", differences=())
+        if weights is None or saved.identity.weights == now.weights:
             return changes
         frozen, trainable = weights.compare(saved.identity.weights, None)
         decides = frozen or stands_in(Changes(trainable=trainable), situation)
@@ -319,78 +440,109 @@ class Experiment(Owner):
             return changes
         return changed(changes, frozen=frozen, trainable=trainable)
 
+    def _compares_settings(self, saved: Record) -> bool:
+        """After a resize, only rank 0 surely has a record of its own."""
+        is_own = saved.identity.world_size == self._now.world_size and self.call is None
+        return is_on(FINGERPRINTS) and (is_own or self.environment.rank == 0)
+
     def _check(self, saved: Record, own_step: int, read: ReadSaved) -> None:
         assert self.choice is not None
-        situation = _situation(saved, self.history, self.environment)
+        situation = self._situation(saved)
         changes, total = self._changes(saved, situation, read), self._run.total_steps
+        self._continuing = self._described(saved, situation)
         if changes.model:
             return  # the restore says which parameter differs
         if stands_in(changes, situation):
-            self.doubt = self._refusal(saved, changes, complete=True)
+            self.doubt = messages.refusal(self.environment, saved, changes, complete=True)
         complete = self.choice.finished or (total is not None and total <= own_step)
         if self.doubt and complete:
-            raise StateError(self.doubt)
-        if changes.frozen.loaded:
-            raise StateError(self._refusal(saved, changes, complete=False))
-        if self.environment.rank == 0 or STAGE in self._run.training.objects:
-            self._notes += self._warnings(changes, situation, complete=complete)
+            self.refuse(self.doubt)
+        if changes.frozen.loaded or changes.meaning:
+            self.refuse(messages.refusal(self.environment, saved, changes, complete=False))
+        if changes.frozen and self._speaks:
+            self._notes.append(messages.frozen_replaced(self.environment, changes.frozen))
+        # The restore reports other samples itself.
+        of_weights = stands_in(Changes(trainable=changes.trainable), situation)
+        of_weights |= complete and changes.trainable.meant
+        self.unlike = changed(
+            changes if not situation.restart else Changes(),
+            settings=changes.settings,
+            differences=changes.differences,
+            trainer="",
+            data=changes.data if changes.data.startswith(SOURCE_CHANGED) else "",
+            frozen=OtherWeights(),
+            trainable=changes.trainable if of_weights else OtherWeights(),
+        )
 
     def check_late(self, change: str) -> None:
         """Raise StateError if a complete trainer's loader, which it creates only after the restore,
         shows this ``change`` of its dataset."""
         own, world_size = self._own, self.environment.world_size
         if change and own and own.identity.world_size == world_size and is_on(FINGERPRINTS):
-            raise StateError(
-                self._refusal(own, Changes(data=f"the dataset {change}"), complete=True)
-            )
+            changes = Changes(data=f"the dataset {change}")
+            self.refuse(messages.refusal(self.environment, own, changes, complete=True))
 
-    def _warnings(self, changes: Changes, situation: Situation, *, complete: bool) -> list[str]:
-        found = []
-        if changes.frozen:
-            found.append(
-                f"the saved run's frozen weights replace other ones that the script has set up: "
-                f"{changes.frozen}. That is right if it leaves them random on a resume. To train "
-                f"with its own, {self._new_run()}"
-            )
-        # The restore reports other settings and other samples itself.
-        of_weights = stands_in(Changes(trainable=changes.trainable), situation)
-        of_weights |= complete and changes.trainable.meant
-        rest = Changes(
-            loop=changes.loop,
-            output=changes.output,
-            seed=changes.seed,
-            batch=changes.batch if complete else "",
-            data=changes.data if changes.data.startswith(SOURCE_CHANGED) else "",
-            trainable=changes.trainable if of_weights else Changes().trainable,
-        )
-        if rest.texts() and not situation.restart:
-            found.append(
-                f"this launch keeps the saved weights, optimizer state, random state and data "
-                f"position, although it differs from the saved run: {rest}. To start from the "
-                f"beginning, {self._new_run()}"
-            )
-        return found
+    def refuse(self, text: str) -> NoReturn:
+        """Raise StateError, and leave the saved experiment's files as they were."""
+        self.unlike = Changes()
+        if self.histories is not None:
+            self.histories.put_back()
+        raise StateError(text)
 
-    def _refusal(self, saved: Record | None, changes: Changes, *, complete: bool) -> str:
-        harm = "The saved weights would replace the script's"
-        if complete:
-            harm = "Its training is complete, so its result would pass for this one's"
-        run = f"the run in {self.environment.run_dir}"
-        if saved is not None and saved.identity.trainer:
-            run = f"{saved.name} of {run}"
-        return (
-            f"{run} has trained something else: {changes}. {harm}. "
-            f"To start a new run, {self._new_run()}. To continue this one, set up the same weights "
-            f"and data as before, or add launch.disabled_features=[{FINGERPRINTS.key}] each time"
-        )
+    # ---- differences that don't change the choice
 
-    def _new_run(self) -> str:
-        config = self.environment.config.checkpoint
-        apart = config.dir and not Path(config.dir).is_relative_to(self.environment.run_dir)
-        if self.environment.context is None:
-            return f"give another {'checkpoint.dir' if apart else 'launch.run_dir'} in config="
-        places = ["--run-dir", *["checkpoint.dir"] * bool(apart)]
-        return f"give another {' and '.join(places + ['checkpoint.remote'] * bool(config.remote))}"
+    def loop_began(self) -> None:
+        """Describe a Session's loop, and compare it with that of the saved run."""
+        own, identity = self._own, self.record.identity
+        if self.call is not None or self.skips_loop or identity.loop_values:
+            return
+        if (values := guarded(FINGERPRINTS)(LoopValues)(self._run, self._set_up_lines)) is None:
+            return
+        self.record = replace(self.record, identity=replace(identity, loop_values=values.texts))
+        if own is None or not self._compares_settings(own):
+            return
+        circumstances = circumstances_of(own.identity, identity, self._situation(own))
+        compare = guarded(FINGERPRINTS)(values.differences)
+        if found := compare(own.identity.loop_values, circumstances):
+            found = [*self.unlike.differences, *found]
+            self.unlike = changed(self.unlike, settings=listed(found), differences=tuple(found))
+
+    def require_same(self) -> None:
+        """The loop has ended without a step: raise StateError if it is not the saved run's."""
+        if self.doubt:
+            self.refuse(self.doubt)
+        own = self._own
+        if self.call is not None or self.skips_loop or own is None or not is_on(FINGERPRINTS):
+            return
+        changes = Changes(settings=self.unlike.settings)
+        if own.ended and self.unlike.limits and is_shortened(own.identity, self._now):
+            changes = changed(changes, limits=self.unlike.limits)
+        if (changes.settings or changes.limits) and not self._situation(own).restart:
+            self.refuse(messages.refusal(self.environment, own, changes, complete=True))
+
+    def name_differences(self, *, trains: bool) -> None:
+        """Say once how this launch differs, now that it is known to get the saved state."""
+        unlike, self.unlike = self.unlike, Changes()
+        found = unlike.differences
+        if trains:  # a higher limit is no other experiment
+            found = tuple(one for one in found if not one.raises_limit)
+        names = [one.name for one in found]
+        if not unlike.differences and unlike.settings:
+            names.append("the hyperparameters")
+        names += ["the seed"] * bool(unlike.seed) + ["the batch size"] * bool(unlike.batch)
+        NOTES.extend(Note(Severity.CHANGED, name) for name in names)
+        if trains and self._run.training.hyperparameters.message:  # which has named these
+            found = tuple(one for one in found if not one.name.startswith(OPTIMIZER))
+        unlike = changed(unlike, settings=listed(found))
+        if unlike.texts() and self._speaks:
+            note(messages.kept_despite(self.environment, unlike))
+
+    @property
+    def _speaks(self) -> bool:
+        return self.environment.rank == 0 or STAGE in self._run.training.objects
+
+    def _situation(self, saved: Record) -> Situation:
+        return _situation(saved, self.call or self._arguments, self.history, self.environment)
 
 
 def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) -> bool:
@@ -409,31 +561,41 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
     if not saved:
         return step >= 0 and not is_outdated
     now = Identity(**place_of(call, history.count, environment))
-    match = _best(saved, now, history, environment, lambda one, _: changes_of(one.identity, now))
+
+    def compare(record: Record, situation: Situation) -> Changes:
+        before = record.identity.configuration  # the rest of it is not known yet
+        known = replace(now, configuration=before and before | call.configuration)
+        return changes_of(record.identity, known, situation)
+
+    match = _best(saved, now, call, history, environment, compare)
     if match is None or match.verdict is Verdict.OTHER:
         return False
     is_planned = match.record is saved[-1] and not is_outdated
     return is_planned or bool(_checkpoint_of(match.record, folder))
 
 
-def _situation(saved: Record, history: History, environment: RankEnvironment) -> Situation:
+def _situation(
+    saved: Record, call: TrainerCall, history: History, environment: RankEnvironment
+) -> Situation:
     return Situation(
         restart=not is_later_launch(environment, saved.launch),
         seeded=environment.context is not None,
         retrained=bool(history.trained - {saved.number}),
+        overrides=call.overrides,
     )
 
 
 def _best(
     saved: list[Record],
     now: Identity,
+    call: TrainerCall,
     history: History,
     environment: RankEnvironment,
     compare: Callable[[Record, Situation], Changes],
 ) -> Match | None:
     matches = []
     for record in {one.number: one for one in saved}.values():
-        situation = _situation(record, history, environment)
+        situation = _situation(record, call, history, environment)
         if record.number in history.used and environment.context is not None:
             continue
         changes = compare(record, situation)

@@ -120,6 +120,9 @@ def output_of(trainer: object) -> str:
 def is_same_output(saved: Identity, now: Identity) -> bool:
     """Whether the output folder is the same, even if moved, or copied with the run directory."""
     pairs = [(saved.output, now.output), (saved.output_from_run, now.output_from_run)]
+    if saved.directory and now.directory and saved.output and now.output:
+        old, new = (os.path.relpath(one.output, one.directory) for one in (saved, now))
+        pairs.append((old, new))  # the same relative path, from another working directory
     if not (saved.output and now.output) or any(
         without_generated(old) == without_generated(new) for old, new in pairs
     ):

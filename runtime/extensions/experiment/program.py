@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,7 +27,13 @@ class TrainerCall:
     loop: dict[str, str] = field(default_factory=dict)
     output: str = ""
     limits: list[float | None] | None = None  # as the user has given them; None: total_steps
-    settings: dict[str, Any] = field(default_factory=dict)  # its hyperparameters among others
+    settings: dict[str, Any] = field(default_factory=dict)  # as earlier releases have read them
+    # A description of the settings that are known before the trainer is set up.  Needs ``limits``.
+    configuration: dict[str, str] = field(default_factory=dict)
+    parts: dict[str, Any] = field(default_factory=dict)  # further values to describe, by name
+    selects: bool = False  # evaluations decide when it stops, or which weights it keeps
+    overrides: bool = False  # the user asks to continue with changed hyperparameters
+    folder: Callable[[], str] = str  # where it has put its checkpoints, once it has trained
     seed: str = ""
     batch: str = ""
     datasets: list[Any] | None = None  # None: those of the Session's data
@@ -44,6 +52,7 @@ class History:
     has_trained: bool = False  # so that the restore plan is outdated
     trained: set[int] = field(default_factory=set)  # the numbers of those that had steps left
     step: int = 0  # the run's newest
+    written: set[str] = field(default_factory=set)  # the models' attributes that training changed
     snapshot: VersionId | None = None  # the newest, if all nodes hold it and can write it
 
 
@@ -54,6 +63,8 @@ class Program:
         self.call: TrainerCall | None = None  # while its Session is being created
         self.trainers_only = True  # the script has created no Session itself
         self.generation: Generation | None = None  # of the newest trainer
+        self.succeeded = False  # the script has ended with exit code 0, and not for a stop
+        self._at_end: list[Callable[[], None]] = []
         self._histories: dict[str, History] = {}
 
     def history(self, directory: str) -> History:
@@ -68,8 +79,21 @@ class Program:
             generation.report_waiting(generation.page[Word.STEP])  # a stop needs no further step
             generation.close(_OF_ONE_TRAINER)
 
+    def at_end(self, call: Callable[[], None]) -> None:
+        """Have ``call`` called when the script has ended, in any way."""
+        if not self._at_end:
+            atexit.register(self._end)
+        self._at_end.append(call)
+
+    def _end(self) -> None:
+        atexit.unregister(self._end)
+        calls, self._at_end = self._at_end, []
+        for call in calls:
+            call()
+
     def forget(self) -> None:
         """The script is about to run again in this process, as if for the first time."""
+        self._end()
         self.generation, self.trainers_only = None, True
         self._histories.clear()
 

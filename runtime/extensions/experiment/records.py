@@ -13,11 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import zstandard
 from msgspec.structs import replace
 
 from ftrain.comms.atomic_file import write_atomically
 
 FILE = "trainers.json"
+_PLAIN_BYTES_MAX = 1 << 16
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +31,10 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     output: str = ""  # absolute
     output_from_run: str = ""  # relative to the run directory, in case both are moved
     limits: list[float | None] = []  # the settings that end training
-    settings: dict[str, str] = {}  # hyperparameters
+    directory: str = ""  # the working directory
+    settings: dict[str, str] = {}  # the few hyperparameters that earlier releases have recorded
+    configuration: dict[str, str] = {}  # a description of all that was set up
+    loop_values: dict[str, str] = {}  # one of a Session's loop, once that has begun
     seed: str = ""
     batch: str = ""
     data: dict[str, Any] = {}
@@ -77,11 +82,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 def encode(records: Sequence[Record]) -> bytes:
     """Serialize the records for a snapshot."""
-    return msgspec.msgpack.encode(records)
+    encoded = msgspec.msgpack.encode(records)
+    # A sweep's trainers have nearly the same configuration.
+    return zstandard.compress(encoded) if len(encoded) > _PLAIN_BYTES_MAX else encoded
 
 
 def decode(encoded: bytes) -> list[Record]:
     """What :func:`encode` was given."""
+    if encoded.startswith(zstandard.FRAME_HEADER):
+        encoded = zstandard.decompress(encoded)
     return msgspec.msgpack.decode(encoded, type=list[Record])
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from ftrain.runtime.extensions.experiment.differences import Difference, listed
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 
 _NAMES_SHOWN = 2
@@ -54,6 +55,8 @@ class Changes:
     model: str = ""
     data: str = ""
     settings: str = ""
+    differences: tuple[Difference, ...] = ()  # that ``settings`` lists
+    gone: str = ""  # output of a finished trainer
     seed: str = ""
     batch: str = ""
     limits: str = ""
@@ -65,7 +68,18 @@ class Changes:
         frozen = self.frozen and f"the frozen weights {self.frozen}"
         trainable = self.trainable and f"the initial weights {self.trainable}"
         found = (self.loop, self.trainer, self.model, frozen, trainable, self.data, self.output)
-        return [str(one) for one in (*found, self.settings, self.seed, self.batch) if one]
+        rest = (self.settings, self.seed, self.batch, self.gone)
+        return [str(one) for one in (*found, *rest) if one]
+
+    @property
+    def meaning(self) -> str:
+        """The settings under which the saved weights would compute something else."""
+        return listed([one for one in self.differences if one.changes_meaning])
+
+    @property
+    def edited(self) -> bool:
+        """Whether a setting differs that a user has chosen for a launch."""
+        return bool(self.settings or self.seed or self.batch)
 
     def __str__(self) -> str:
         return "; ".join(self.texts() or [self.limits])
@@ -78,6 +92,7 @@ class Situation:
     restart: bool = False  # the record is of this launch, so that nobody has edited the experiment
     seeded: bool = True  # random initial weights repeat, as they do under ftrain launch
     retrained: bool = False  # an earlier trainer has just trained, and may have made the weights
+    overrides: bool = False  # the user asks to continue with changed hyperparameters
 
 
 class Verdict(Enum):
@@ -92,6 +107,12 @@ def is_extended(saved: Identity, now: Identity) -> bool:
     """Whether a limit was raised, or replaced by one of another kind."""
     pairs = zip(saved.limits, now.limits, strict=False)
     return any(old != new and (old is None or new is None or new > old) for old, new in pairs)
+
+
+def is_shortened(saved: Identity, now: Identity) -> bool:
+    """Whether a limit was lowered.  One of 0 asks for no training, as for an export."""
+    pairs = zip(saved.limits, now.limits, strict=False)
+    return any(old is not None and new is not None and 0 < new < old for old, new in pairs)
 
 
 def stands_in(changes: Changes, situation: Situation) -> bool:
@@ -111,10 +132,15 @@ def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) 
         return Verdict.OWN  # without a launcher, a script's own loop may continue a paused run
     if not (saved.ended or (saved.returned and elsewhere)):
         return _judge_unfinished(saved.identity, now, changes, situation)
+    if changes.gone or changes.meaning or (changes.settings and not situation.overrides):
+        return Verdict.OTHER
     if is_extended(saved.identity, now) and not (situation.restart or elsewhere):
         return _judge_unfinished(saved.identity, now, changes, situation)
-    edited = changes.limits if situation.restart else changes.seed  # a seed may be the time
-    if elsewhere or changes.output or changes.model or changes.data or changes.settings or edited:
+    if situation.restart:  # a seed may be the time
+        edited = bool(changes.limits or changes.settings)
+    else:
+        edited = changes.edited or bool(changes.limits and is_shortened(saved.identity, now))
+    if elsewhere or changes.output or changes.model or changes.data or edited:
         return Verdict.OTHER
     if changes.frozen.loaded or changes.trainable.loaded:
         return Verdict.OTHER
@@ -132,14 +158,17 @@ def _judge_unfinished(
         trial = situation.restart and changes.settings
         if changes.trainer or changes.output or changes.model or changes.data or trial:
             return Verdict.OTHER
+    if changes.output and not situation.restart:
+        loaded = changes.frozen.loaded or changes.trainable.loaded
+        if changes.edited or changes.trainer or changes.model or changes.data or loaded:
+            return Verdict.OTHER
     # Data may change on purpose between launches, and random weights between restarts.
     by_launch = (
         changes.data if situation.restart else changes.frozen.meant or changes.trainable.meant
     )
     is_other = changes.trainer or changes.trainable.loaded or by_launch
-    return (
-        Verdict.REFUSED if changes.frozen.loaded or (changes.output and is_other) else Verdict.OWN
-    )
+    is_refused = changes.frozen.loaded or changes.meaning or (changes.output and is_other)
+    return Verdict.REFUSED if is_refused else Verdict.OWN
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,9 +184,11 @@ class Match:
 def best_match(matches: Sequence[Match], now: Identity) -> Match | None:
     """The own state with the fewest changes; else a refusal; else the nearest other trainer."""
 
-    def rank(match: Match) -> tuple[int, int, bool]:
+    def rank(match: Match) -> tuple[int, ...]:
         changes, moved = match.changes, match.record.identity.position != now.position
-        return match.verdict is Verdict.OTHER, len(changes.texts()) + bool(changes.limits), moved
+        count = len(changes.texts()) + bool(changes.limits)
+        is_other = match.verdict is Verdict.OTHER
+        return is_other, count, moved, len(changes.differences), -match.record.number
 
     own = [one for one in matches if one.verdict is Verdict.OWN]
     return min(own or matches, key=rank, default=None)

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -23,8 +23,15 @@ from typing import TypeVar
 
 import msgspec
 
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.background import FileQueue
+from ftrain.comms.environment import rank_environment
+from ftrain.comms.errors import NewStartError, StateError
 from ftrain.comms.protocol.messages import RestorePlan, Skip
+from ftrain.runtime.base.rank_process import launcher
+from ftrain.runtime.extensions.trackers import experiments
+from ftrain.runtime.extensions.trackers.earlier_files import EarlierFiles, own_temporary
+from ftrain.runtime.extensions.trackers.experiments import Experiments
 
 FOLDER = "trackers"  # in the run directory
 _SET_UP = -1  # the place before the Session; 2n follows n steps, and 2n + 1 is inside the next
@@ -32,6 +39,10 @@ Position = tuple[int, int]  # the place, and how often the key has been logged t
 _RECORD_S = 0.005  # a call waits this long for its record, because a kill may follow at once
 _STALL_S = 10.0  # the longest wait for a read, once per stall, and for the writes at exit
 _WITHOUT_HISTORY = "may start a new run or get values twice"
+_RESTART = (
+    "this launch is another experiment than the last one, so the script starts again, with that "
+    "experiment's own time, folders and tracker runs"
+)
 _T = TypeVar("_T")
 
 
@@ -43,10 +54,19 @@ class _Record(msgspec.Struct):
 
 
 class History:
-    """One rank's view.  Nothing is read or written until the script uses a tracker."""
+    """One rank's view.  Nothing is written until the script uses a tracker.
 
-    def __init__(self, folder: Path, rank: int, plan: RestorePlan) -> None:
-        self._folder, self._rank, self._pid = folder, rank, os.getpid()
+    ``folder`` is that of the run's first experiment.  The later ones' are beside it.
+    """
+
+    def __init__(self, folder: Path, rank: int, plan: RestorePlan, launch: str = "") -> None:
+        self._first_folder, self._rank, self._pid = folder, rank, os.getpid()
+        self._launch = launch
+        self._experiment: int | None = None  # once the script has used its history
+        self._chosen: Experiments | None = None  # once a trainer has begun
+        self._earlier: EarlierFiles | None = None
+        self.on_accept: list[Callable[[], None]] = []  # a step begins
+        self.on_leave: list[Callable[[], None]] = []  # the open runs are another experiment's
         self._plan = plan
         self._place = _SET_UP
         self._stepped = False
@@ -65,6 +85,93 @@ class History:
         if self.in_rank:
             self._files.close(_STALL_S - self._files.delay_s)
 
+    # ---- which experiment's it is
+
+    @property
+    def _folder(self) -> Path:
+        if self._experiment is None:
+            known = self._chosen or self._stored()
+            self._experiment = known.current
+            is_own = known.is_new and known.launch == self._launch
+            if self._plan.version is not None and not (is_own or self._stepped):
+                self._earlier = EarlierFiles(self._folder, self._launch)
+        suffix = f"-{self._experiment}" if self._experiment else ""
+        return self._first_folder.with_name(self._first_folder.name + suffix)
+
+    def _stored(self) -> Experiments:
+        return experiments.decode(
+            self._read((self._first_folder / experiments.FILE).read_bytes, b"")
+        )
+
+    def choose(
+        self,
+        number: int,
+        saved: Collection[int],
+        passed: Collection[int],
+        replaced: Collection[int],
+    ) -> bytes:
+        """On rank 0: the histories once this trainer begins; see :class:`Experiments`."""
+        known = self._chosen or self._stored()
+        chosen = known.with_trainer(
+            number, self._launch, saved=saved, passed=passed, replaced=replaced
+        )
+        return msgspec.json.encode((chosen, chosen != known, self._is_other(chosen)))
+
+    def enter(self, chosen: bytes) -> None:
+        """Continue with the history that rank 0 has chosen, after a restart if that is needed."""
+        known, has_changed, restarts = msgspec.json.decode(
+            chosen, type=tuple[Experiments, bool, bool]
+        )
+        restarts |= self._is_other(known)
+        self._chosen = known
+        # Each host may have a run directory of its own.
+        if restarts or (has_changed and rank_environment().local_rank == 0):
+            self._store(known)
+        if restarts and (link := launcher()) is not None:
+            self.put_back()
+            link.fail(NewStartError(_RESTART))
+
+    def _is_other(self, chosen: Experiments) -> bool:
+        return self._experiment not in (None, chosen.current)
+
+    def _store(self, known: Experiments) -> None:
+        try:
+            if self._stored() != known:
+                self._first_folder.mkdir(parents=True, exist_ok=True)
+                path = self._first_folder / experiments.FILE
+                write_atomically(path, msgspec.json.encode(known), own_temporary(path))
+        except OSError as error:
+            self.put_back()
+            raise StateError(
+                f"this launch is another experiment than the last one, and {self._first_folder} "
+                f"can't record that ({error.strerror}): make it writable, or give another --run-dir"
+            ) from None
+
+    def reuses(self, name: str) -> None:
+        """The script gets this part of a folder's name, which may be another experiment's."""
+        if self._earlier is not None and self.in_rank:
+            self._earlier.watch(name)
+
+    def put_back(self) -> None:
+        """Undo what the script has done to the folders and runs that this history has given it."""
+        if self._earlier is None:
+            return
+        self._earlier.put_back()
+        thread = FileQueue("ftrain-trackers-leave")
+        while self.on_leave:
+            thread.submit(partial(_quietly, self.on_leave.pop()))
+        thread.close(_STALL_S)
+
+    def accept(self) -> None:
+        """The first step begins, so the history is this experiment's."""
+        self.on_leave.clear()
+        while self.on_accept:
+            _quietly(self.on_accept.pop())
+        if self._earlier is not None:
+            self._earlier.accept()
+
+    # ---- where in the run the script is
+
     def restored(self, step: int, plan: RestorePlan) -> None:
         """The Session starts a generation at ``step``."""
         self._plan, self._place, self.discarding = plan, 2 * step, False
@@ -80,6 +187,11 @@ class History:
         """The script goes on as it did when this trainer had completed the run's ``step``."""
         self._trainer, self._place, self._stepped = 1, 2 * step, True
 
+    def loop_ended(self) -> None:
+        """The next trainer may be another experiment's."""
+        if self._earlier is not None:
+            self._earlier.resume()
+
     def step_began(self, step: int) -> None:
         """``step`` steps are complete, and the next one begins."""
         self._place, self._stepped = 2 * step + 1, True
@@ -87,6 +199,8 @@ class History:
     def step_ended(self, step: int) -> None:
         """``step`` steps are complete."""
         self._place = 2 * step
+
+    # ---- runs, folders and values
 
     @property
     def in_rank(self) -> bool:
@@ -114,15 +228,21 @@ class History:
         return value
 
     def first_start(self) -> datetime:
-        """When any rank of the run first asked for this."""
+        """When any rank of the experiment first asked for this."""
+        history, path = self, self._folder / "started"
 
         def started_s() -> float:
-            self._folder.mkdir(parents=True, exist_ok=True)
+            path.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileExistsError):
-                (self._folder / "started").touch(exist_ok=False)
-            return (self._folder / "started").stat().st_mtime
+                path.touch(exist_ok=False)
+            return path.stat().st_mtime
 
-        return datetime.fromtimestamp(self._read(started_s, time.time()))
+        class Start(datetime):
+            def strftime(self, format: str) -> str:
+                history.reuses(text := super().strftime(format))
+                return text
+
+        return Start.fromtimestamp(self._read(started_s, time.time()))
 
     def unlogged(self, tracker: str, run: str, keys: Iterable[str]) -> Pending:
         """The ``keys`` that no earlier attempt has logged to ``run`` at this place."""
@@ -173,7 +293,7 @@ class History:
         if not self.in_rank:  # a fork has no copy of the thread
             work()
         elif self._files.submit(work) and not self._files.flush(_STALL_S - self._files.delay_s):
-            self.say(f"{self._folder} does not respond, so trackers {_WITHOUT_HISTORY}")
+            self.say(f"{self._first_folder} does not respond, so trackers {_WITHOUT_HISTORY}")
         return results[-1]
 
     def _save(self, path: Path, content: Callable[[], bytes]) -> None:
@@ -242,6 +362,11 @@ class Pending:
         """Call it once the tracker has them."""
         if self._log is not None and self.keys:
             self._history.store(self._log, self._record, self.keys)
+
+
+def _quietly(call: Callable[[], None]) -> None:
+    with suppress(Exception):  # a tracker's own errors, for a request that the script did not make
+        call()
 
 
 def _first_new_step(record: _Record, plan: RestorePlan) -> int | None:

@@ -27,7 +27,8 @@ def follow_trackers(context: RankContext) -> None:
     global _history
     # A launch that finds no checkpoint has a new seed, and so its trackers start new runs.
     folder = Path(context.run_dir, FOLDER, f"{context.formation.seed:012x}")
-    _history = History(folder, rank_environment().rank, context.formation.restore)
+    formation = context.formation
+    _history = History(folder, rank_environment().rank, formation.restore, formation.launch)
     for module, action in (
         ("wandb", wandb_runs.wrap),
         ("wandb.sdk.lib.service.service_process", wandb_runs.wrap_service),
@@ -52,7 +53,7 @@ def tracker_history() -> History | None:
 
 
 def _wrap_hydra(history: History, module: ModuleType) -> None:
-    """``${now:...}``, which names Hydra's output folder, is the time of the run's first start."""
+    """``${now:...}``, which names Hydra's folder, is the time of the experiment's first start."""
     clock = SimpleNamespace(now=module.datetime.now)
     PATCHES.wrap(clock, "now", lambda _, *args: history.first_start(*args))
     PATCHES.replace(module, "datetime", clock)

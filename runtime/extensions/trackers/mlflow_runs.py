@@ -114,6 +114,8 @@ def _reopen(history: History, client: Any, run_id: str, experiment_id: Any) -> A
                 outcomes.append(run)
             elif time.monotonic() < deadline_s:
                 client.update_run(run_id, status="RUNNING")
+                end = {"status": run.info.status, "end_time": run.info.end_time}
+                history.on_leave.append(partial(client.set_terminated, run_id, **end))
                 outcomes.append(client.get_run(run_id))
         except Exception as error:  # each store has its own errors, and the script made no request
             outcomes.append(str(error))

@@ -16,6 +16,12 @@ class TrackerObserver(StepObserver):
     def __init__(self, lifecycle: StepView, history: History) -> None:
         super().__init__(lifecycle)
         self._history = history
+        self._has_stepped = False
+
+    def before_restore(self) -> None:
+        """The choice of the saved state also decides whose history this is."""
+        if isinstance(owner := self._run.training.owner, Experiment):
+            owner.histories = self._history
 
     def ready(self) -> None:
         """Tell the history the restored step, up to which no value is repeated."""
@@ -26,6 +32,9 @@ class TrackerObserver(StepObserver):
 
     def step_began(self, now_ns: int) -> None:
         """Later values belong to this step."""
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._history.accept()
         self._history.step_began(self._run.step)
 
     def discarding(self) -> None:
@@ -41,6 +50,8 @@ class TrackerObserver(StepObserver):
         owner = self._run.training.owner
         if isinstance(owner, Experiment) and owner.record.first_step and self._run.step:
             self._history.trainer_ended(owner.last_step)
+        if owner.is_trainer:
+            self._history.loop_ended()
 
 
 @observer(Order.CHECKS + 6, TRACKERS)

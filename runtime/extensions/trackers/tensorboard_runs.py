@@ -44,7 +44,8 @@ def wrap_summary_writer(history: History, module: ModuleType) -> None:
             original(writer, log_dir, *args, **kwargs)
             return
         name = history.next_name("SummaryWriter")
-        original(writer, history.recall(name) or None, *args, **kwargs)
+        history.reuses(os.path.basename(earlier := history.recall(name)))
+        original(writer, earlier or None, *args, **kwargs)
         history.remember(name, writer.log_dir)
 
 
@@ -54,7 +55,8 @@ def wrap_trainer(history: History, module: ModuleType) -> None:
     @around(module, "default_logdir")
     def default_logdir(original: Any) -> str:
         name = history.next_name("Trainer")
-        return history.recall(name) or history.remember(name, original())
+        history.reuses(earlier := history.recall(name))
+        return earlier or history.remember(name, original())
 
 
 def wrap_lightning(history: History, module: ModuleType) -> None:
@@ -65,4 +67,5 @@ def wrap_lightning(history: History, module: ModuleType) -> None:
         name = history.next_name(f"Lightning {logger.root_dir}")
         if not (version := history.recall(name)).isdecimal():
             version = history.remember(name, str(original(logger)))
+        history.reuses(f"/version_{version}/")
         return int(version)

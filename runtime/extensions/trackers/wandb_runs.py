@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
+import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -44,6 +47,9 @@ def wrap(history: History, wandb: ModuleType) -> None:
         if run is None:
             run = original(*args, **kwargs)
         history.remember(name, str(run.id))
+        history.on_accept.append(partial(_remember_config, history, weakref.ref(run)))
+        if earlier == run.id:
+            history.on_leave.append(partial(_put_back, run, history.recall(f"config {earlier}")))
         return run
 
     @around(getattr(wandb, "Run", None), "_set_run_obj")
@@ -77,6 +83,21 @@ def wrap_service(history: History, module: ModuleType) -> None:
         if history.in_rank and hasattr(module, "start_detached"):
             return module.start_detached(settings)
         return original(settings)
+
+
+def _remember_config(history: History, reference: weakref.ref[Any]) -> None:
+    if (run := reference()) is not None:
+        values = {"name": run.name, "config": run.config.as_dict()}
+        history.remember(f"config {run.id}", json.dumps(values, default=str))
+
+
+def _put_back(run: Any, stored: str) -> None:
+    """Another experiment has resumed the run, and has replaced its name and configuration."""
+    if stored:
+        values = json.loads(stored)
+        run.config.update(values["config"], allow_val_change=True)
+        run.name = values["name"] or run.name
+    run.finish()
 
 
 def _setting(kwargs: Mapping[str, Any], name: str, argument: str = "") -> Any:

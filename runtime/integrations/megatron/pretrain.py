@@ -76,6 +76,7 @@ class PretrainAdapter:
         self._check_data(has_hook=given.get("next_train_iterator") is not None)
         callbacks = given["callbacks"] = megatron.normalize_callbacks(given.get("callbacks"))
         self._callbacks = callbacks
+        self._attachment.driver.call.parts = {"config": self._config}
         self._loop = _LoopState(megatron, callbacks, self._attachment.driver.environment)
         callbacks.register("on_train_start", self._start)
         callbacks.register("on_train_end", self._finish)

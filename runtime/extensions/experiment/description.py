@@ -1,0 +1,378 @@
+"""Turns live values into a description: a short text for each name, equal in every process."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import os
+import re
+import socket
+import time
+from argparse import Namespace
+from collections import UserDict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from enum import Enum
+from itertools import islice
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch.utils.data import Dataset, Sampler
+
+from ftrain.comms.environment import variable
+from ftrain.runtime.extensions.checks.unsaved.program import words
+from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
+from ftrain.runtime.extensions.experiment.harmless import is_harmless
+from ftrain.runtime.extensions.experiment.place import without_generated
+from ftrain.runtime.extensions.experiment.source import Code, Read, code_of
+from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.values.objects import (
+    attributes,
+    class_members,
+    classes,
+    defines,
+    globals_of,
+    is_loader,
+    is_scripts,
+    module_of,
+    packages_of,
+)
+from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Walker
+
+_NAMES_MAX = 4096
+_DEPTH_MAX = 6
+_KEYS_MAX = 512  # of a mapping or an object, with a name for each
+_ITEMS_MAX = 16  # of a sequence, likewise
+_SAMPLE_MAX = 1024  # of a larger one, for its digest
+_SHOWN_MAX = 28  # characters; a longer text may be a secret, and is stored as a digest
+_CLOCK_DISTANCE_S = 30 * 24 * 3600
+_ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
+_DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
+_RECORDS = (Namespace, SimpleNamespace, Sampler, torch.optim.lr_scheduler.LRScheduler)
+_EVALUATING = {"eval", "evaluate", "evaluation", "val", "validate", "validation", "metrics"}
+_NOT_TRAINING = {"test", "predict", "prediction", "generate", "log", "save", "load", "export"}
+_NOT_TRAINING |= {"plot", "repr", "str", "init", "state", "pretrained", "teardown"}
+_ABSENT = object()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Settings:
+    """Stands for an object whose attributes count, whatever its class is."""
+
+    owner: object
+    without: Collection[str] = ()  # names of attributes
+    skipped: Collection[object] = ()  # objects that don't count, wherever they are found
+
+
+class Description:
+    """Collects the texts.  Functions of the script count by their code and by what that reads.
+
+    Args:
+        output: the trainer's folder.  Paths in it don't count.
+        selects: see :func:`is_harmless`.
+        skipped: the ids of objects that don't count.
+        reads_code: False leaves out the script's functions, whose files are slow to parse.
+    """
+
+    def __init__(
+        self,
+        output: str = "",
+        *,
+        selects: bool = False,
+        skipped: Iterable[int] = (),
+        reads_code: bool = True,
+    ) -> None:
+        self.reads: dict[str, tuple[str, Read]] = {}  # by name: the module whose code reads it
+        self._output = output
+        self._selects = selects
+        self._reads_code = reads_code
+        self._seen = set(skipped)
+        self._alive: list[object] = []  # so that no other object gets an id that was seen
+        self._texts: dict[str, list[str]] = {}
+        self._arrays: list[tuple[str, Any]] = []
+        self._written: dict[type, set[str]] = {}
+
+    def texts(self) -> dict[str, str]:
+        """The description.  It waits for a GPU if that holds one of the arrays."""
+        arrays, self._arrays = self._arrays, []
+        readings = Walker((), _ARRAY_BUDGET).of_each(one for _, one in arrays) if arrays else []
+        for (name, _), reading in zip(arrays, readings, strict=True):
+            self.add_text(name, f"{ARRAY}{reading.digest:x}")
+        return {_printable(name): _merged(texts) for name, texts in self._texts.items()}
+
+    def add_text(self, name: str, text: str) -> None:
+        """Add a text.  A name may get several, as an attribute of many modules does."""
+        if name in self._texts or len(self._texts) < _NAMES_MAX:
+            self._texts.setdefault(name, []).append(text)
+
+    def add_all(self, prefix: str, values: Mapping[Any, Any], depth: int = 0) -> None:
+        """Add the items of a mapping, other than the harmless ones."""
+        for key in list(islice(values, _KEYS_MAX)):
+            if not is_harmless(str(key), selects=self._selects):
+                self.add(f"{prefix}{key}", _item(values, key), depth)
+
+    def add(self, name: str, value: Any, depth: int = 0) -> None:
+        """Add a value and its parts."""
+        if (text := self._plain(value)) is not None:
+            self.add_text(name, text)
+        elif id(value) in self._seen or depth > _DEPTH_MAX or len(self._texts) >= _NAMES_MAX:
+            return
+        elif isinstance(value, list | tuple | set | frozenset) or "ListConfig" in _kinds(value):
+            self._add_sequence(name, value, depth + 1)
+        elif _is_mapping(value):
+            self._add_mapping(name, value, depth + 1)
+        elif isinstance(value, torch.Tensor | np.ndarray):
+            if not isinstance(value, torch.nn.Parameter):
+                self._arrays.append((name, value))
+        elif isinstance(value, Settings):
+            for one in (value.owner, *value.skipped):
+                self.skip(one)
+            self.add_text(name, type(value.owner).__name__)
+            held = self.settings_of(value.owner).items()
+            self.add_all(f"{name}.", {k: one for k, one in held if k not in value.without}, depth)
+        elif isinstance(value, functools.partial):
+            self.add(name, value.func, depth)
+            self._add_sequence(f"{name}.args", value.args, depth + 1)
+            self.add_all(f"{name}.", value.keywords, depth + 1)
+        elif isinstance(value, MethodType):
+            self.add(name, value.__func__, depth)
+            if is_scripts(module_of(type(value.__self__))):
+                self.add(f"{name}.self", value.__self__, depth + 1)
+        elif isinstance(value, type) or inspect.isroutine(value):
+            self.add_text(name, str(getattr(value, "__name__", "")))
+            self._add_function(value)
+        elif not isinstance(value, ModuleType):
+            self._add_object(name, value, depth + 1)
+
+    def settings_of(self, owner: Any) -> dict[str, Any]:
+        """The attributes of an object that are neither private nor written by its methods.
+
+        It adds the code of the object's class, if that is the script's.
+        """
+        written = self._add_class(type(owner))
+        is_own = is_scripts(module_of(type(owner)))
+        return {
+            name: value
+            for name, value in attributes(owner, _KEYS_MAX).items()
+            if isinstance(name, str) and name not in MODULE_ATTRIBUTES and name not in written
+            if name[:1] != "_" or (is_own and type(value) in (int, float))
+            if not (callable(value) and defines(type(owner), name))  # a wrapper of its method
+            if (id(owner), name) not in KEPT.names
+        }
+
+    def skip(self, value: object) -> None:
+        """Leave this object out from now on."""
+        self._seen.add(id(value))
+        self._alive.append(value)
+
+    def add_code(self, name: str, code: Code, module: str, variables: Mapping[str, Any]) -> None:
+        """Add the digest of some code, and the ``variables`` that it reads."""
+        if code.digest:
+            self.add_text(name, DIGEST + code.digest)
+        for read in code.reads:
+            parts = (read.variable, *read.steps)
+            if read.variable not in variables or any(map(is_harmless, parts)):
+                continue
+            used, value = _resolved(variables[read.variable], read.steps, self._seen)
+            path = ".".join(parts[: used + 1])
+            if isinstance(value, type | ModuleType) or inspect.isroutine(value):
+                if not self._is_aside(getattr(value, "__name__", "")):
+                    self._add_function(value)
+            elif value is not _ABSENT and path not in self.reads:
+                self.reads[path] = module, read
+                self.add(path, value)
+
+    # ---- kinds of values
+
+    def _plain(self, value: Any) -> str | None:
+        """The text of a value without parts; None for any other."""
+        if isinstance(value, Enum):
+            value = value.value
+        if value is None or isinstance(value, bool | np.bool_ | torch.dtype):
+            return str(value)
+        if isinstance(value, int | float | np.integer | np.floating):
+            if 0 < value < 1e12 and abs(value - time.time()) < _CLOCK_DISTANCE_S:
+                return UNKNOWN
+            is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 1e15
+            return str(int(value) if is_whole else value)
+        if isinstance(value, str | os.PathLike):
+            return self._text(os.fsdecode(value))
+        return UNKNOWN if isinstance(value, torch.device) else None
+
+    def _text(self, text: str) -> str:
+        if _DATE.fullmatch(text):  # such as the last day of the data
+            return UNKNOWN if re.sub(r"\D", "", text) == time.strftime("%Y%m%d") else text
+        if self._output and "/" in text and f"{os.path.abspath(text)}/".startswith(self._inside):
+            return UNKNOWN
+        text = without_generated(_without_host(text))
+        if text.startswith("/") and text.isprintable() and " " not in text:
+            return text
+        return ascii(text) if len(text) <= _SHOWN_MAX else _digest([text])
+
+    @functools.cached_property
+    def _inside(self) -> str:
+        """How the paths in the output folder begin.  It may be the folder of all else too."""
+        is_shared = f"{os.getcwd()}/".startswith(os.path.join(self._output, ""))
+        return "\0" if is_shared else f"{self._output}/"
+
+    def _add_sequence(self, name: str, value: Collection[Any], depth: int) -> None:
+        items = list(islice(value, _SAMPLE_MAX))
+        texts = list(map(self._plain, items))
+        if None not in texts:
+            known = list(map(str, texts))
+            text = f"[{', '.join(sorted(known) if isinstance(value, set | frozenset) else known)}]"
+            is_short = len(text) <= 2 * _SHOWN_MAX
+            # A list of paths has a name for each, so that a moved one is recognized.
+            if len(items) > _ITEMS_MAX or not any(one[:1] == "/" for one in known):
+                self.add_text(name, text if is_short else _digest([str(len(value)), text]))
+                return
+        if len(items) > _ITEMS_MAX or isinstance(value, set | frozenset):
+            self.add_text(name, f"{len(value)} items")
+            return
+        for index, item in enumerate(items):
+            self.add(f"{name}.{index}", item, depth)
+
+    def _add_mapping(self, name: str, value: Mapping[Any, Any], depth: int) -> None:
+        keys = list(islice(value, _SAMPLE_MAX))
+        if len(keys) <= _KEYS_MAX and all(type(key) is str for key in keys):
+            self.add_all(f"{name}.", value, depth)
+            return
+        pairs = (f"{self._plain(key)} {self._plain(_item(value, key))}" for key in keys)
+        self.add_text(
+            name, _digest([str(len(value)), *sorted(pairs)]) if len(keys) < _SAMPLE_MAX else ""
+        )
+
+    def _add_object(self, name: str, value: Any, depth: int) -> None:
+        kind = type(value)
+        if isinstance(value, torch.nn.Module) and self._wraps_skipped(value):
+            return
+        self.skip(value)
+        self.add_text(name, kind.__name__.removeprefix("FSDP"))
+        is_own = is_scripts(module_of(kind))
+        is_record = isinstance(value, _RECORDS) or dataclasses.is_dataclass(value)
+        is_record |= is_loader(kind) or "pydantic" in packages_of(kind)
+        if isinstance(value, Dataset):  # its samples have a fingerprint of their own
+            settings = self.settings_of(value).items()
+            held = {k: one for k, one in settings if callable(one) or isinstance(one, Dataset)}
+        elif is_own or is_record:
+            held = self.settings_of(value)
+        elif callable(value):  # such as a loss or a transform, whose dicts are mostly caches
+            held = {k: one for k, one in self.settings_of(value).items() if not _is_mapping(one)}
+        else:
+            return
+        if isinstance(value, torch.nn.Module):
+            held |= dict(islice(value._modules.items(), _ITEMS_MAX))
+        self.add_all(f"{name}.", held, depth)
+
+    def _wraps_skipped(self, module: torch.nn.Module) -> bool:
+        inner = (module._modules.get(name) for name in ("module", "_orig_mod"))
+        return any(
+            one is not None and (id(one) in self._seen or self._wraps_skipped(one)) for one in inner
+        )
+
+    # ---- the script's code
+
+    def _is_aside(self, name: str) -> bool:
+        """Whether a function of this name evaluates, logs or saves."""
+        found = words(name)
+        return bool(found & _NOT_TRAINING or (found & _EVALUATING and not self._selects))
+
+    def _add_function(self, value: Any) -> Code | None:
+        function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
+        if not (self._reads_code and isinstance(function, FunctionType) and _is_own(function)):
+            return None
+        code = code_of(function)
+        if code is not None and id(function) not in self._seen:
+            self.skip(function)
+            cells = dict(
+                zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+            )
+            variables = dict(function.__globals__)
+            for name, cell in cells.items():
+                with suppress(ValueError):  # it is not set yet
+                    variables[name] = cell.cell_contents
+            name = function.__qualname__.replace(".<locals>", "")
+            self.add_code(f"the code of {name}", code, function.__module__, variables)
+        return code
+
+    def _add_class(self, kind: type) -> set[str]:
+        """Add the script's methods that may train.  Returns the attributes that they write."""
+        if kind not in self._written:
+            self._written[kind] = set()
+            own = (one for one in reversed(classes(kind)) if is_scripts(module_of(one)))
+            members = [pair for one in own for pair in class_members(one).items()]
+            pending = list(dict.fromkeys(n for n, _ in members if not self._is_aside(n)))
+            for name in pending:
+                for member in (one for other, one in members if other == name):
+                    if code := self._add_function(getattr(member, "fget", member)):
+                        self._written[kind] |= code.written
+                        pending += sorted(code.called.difference(pending))
+        return self._written[kind]
+
+
+def _is_own(function: Any) -> bool:
+    module = getattr(getattr(function, "__func__", function), "__module__", None)
+    return isinstance(module, str) and is_scripts(module)
+
+
+def _kinds(value: Any) -> list[str]:
+    return [one.__name__ for one in classes(type(value))]
+
+
+def _is_mapping(value: Any) -> bool:
+    """Other mappings may load their items, as a file's or a database's do."""
+    return isinstance(value, dict | UserDict) or "DictConfig" in _kinds(value)
+
+
+def _item(values: Mapping[Any, Any], key: Any) -> Any:
+    try:
+        return values[key]
+    except Exception:  # OmegaConf's, for a missing value or an interpolation that fails
+        return None
+
+
+def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tuple[int, Any]:
+    """Follow the steps as far as no code of the script runs: how many, and to which value."""
+    used = 0
+    for step in steps:
+        if value is os.environ:
+            value = variable(step) or None
+        elif isinstance(value, ModuleType):
+            is_environ = value is os and step == "environ"
+            is_followed = is_environ or is_scripts(value.__name__)
+            value = globals_of(value).get(step, _ABSENT) if is_followed else _ABSENT
+        elif _is_mapping(value) and (step in value or not hasattr(dict, step)):
+            value = _item(value, step) if step in value else None
+        elif (id(value), step) in KEPT.names or id(value) in skipped:
+            return used, _ABSENT
+        elif step in (
+            held := class_members(value) if isinstance(value, type) else attributes(value)
+        ):
+            value = held[step]
+        else:
+            break
+        used += 1
+    return used, _ABSENT if value is os.environ else value
+
+
+def _without_host(text: str) -> str:
+    host = socket.gethostname()
+    return "*" if text == host else text if host.isalpha() else text.replace(host, "*")
+
+
+def _digest(texts: Iterable[str]) -> str:
+    return DIGEST + xxhash.xxh3_64_hexdigest(ascii(list(texts)).encode())
+
+
+def _merged(texts: list[str]) -> str:
+    if UNKNOWN in texts:
+        return UNKNOWN
+    return texts[0] if len(set(texts)) == 1 else _digest(texts)
+
+
+def _printable(name: str) -> str:
+    return name if name.isprintable() else ascii(name)

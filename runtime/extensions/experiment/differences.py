@@ -1,0 +1,150 @@
+"""Compares two descriptions of an experiment's settings.  No I/O but for a look at moved paths."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+# The texts of a description, besides plain values.
+UNKNOWN = "?"  # not compared
+DIGEST = "#"  # begins the text of a long value, of code, or of many modules' unequal values
+ARRAY = "#array "
+# The first parts of its names.
+MODEL_CONFIG = "model.config."
+ADAPTER = "adapter."
+OPTIMIZER = ("optimizer.", "scheduler.")
+
+_SHOWN = 8
+_SIZED = re.compile(
+    r"batch|accumul|steps_per|warmup|sampler|scheduler|ddp|fsdp|deepspeed|parallel|strategy|shard"
+    r"|distributed|world|replicas|devices|nodes|gpus|sync|workers|average_tokens|master|is_main",
+    re.IGNORECASE,
+)
+_LIMITED = re.compile(
+    r"scheduler|^(?!.*accumul).*(?<![a-z])(epochs?|steps|iters|iterations|updates|t_max)$",
+    re.IGNORECASE,
+)
+_LIMIT = re.compile(r"(^|\.)((max|num|n|total|train)_)*(epochs|steps|iters)$", re.IGNORECASE)
+# These settings of a model or an adapter change how it is trained, and not what it computes.
+_OF_TRAINING = re.compile(
+    r"drop|init|cache|loss|checkpoint|token_id|dtype|attn_impl|mask_|noise|jitter|smoothing"
+    r"|output_|return_|problem_type|max_position|max_length|label|task_|runtime_config|torch_"
+)
+_OWN_LORA = re.compile(r"\w*lora\w*\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A setting that is not as it was.  A text is None if that description lacks the name."""
+
+    name: str
+    before: str | None
+    after: str | None
+
+    def __str__(self) -> str:
+        before, after = (one or "not set" for one in (self.before, self.after))
+        if before.startswith(DIGEST) or after.startswith(DIGEST):
+            return f"{self.name} has changed"
+        return f"{self.name} is {after}, and was {before}"
+
+    @property
+    def changes_meaning(self) -> bool:
+        """Whether the saved weights would compute something else, as under another LoRA scale."""
+        in_both = self.before is not None and self.after is not None
+        if not self.name.startswith((MODEL_CONFIG, ADAPTER)):
+            return in_both and bool(_OWN_LORA.fullmatch(self.name))
+        field = self.name.removeprefix(MODEL_CONFIG).removeprefix(ADAPTER)
+        # A whole field that one of them lacks is from another version of the library.
+        return (in_both or "." in field) and not _OF_TRAINING.search(field)
+
+    @property
+    def raises_limit(self) -> bool:
+        """Whether it is a higher number of steps or epochs that a Session's loop reads."""
+        return bool(self.numbers and self.numbers[0] < self.numbers[1] and _LIMIT.search(self.name))
+
+    @property
+    def numbers(self) -> tuple[float, float] | None:
+        """Both values, if they are numbers."""
+        try:
+            return float(self.before or ""), float(self.after or "")
+        except ValueError:
+            return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Circumstances:
+    """What may make the same experiment's settings differ."""
+
+    growth: float = 1.0  # the number of ranks, over the saved one
+    other_limit: bool = False
+    restart: bool = False  # of one launch
+    seeded: bool = True  # random arrays repeat
+    directories: tuple[str, str] = ("", "")  # the working directories, before and now
+
+
+def differences(
+    before: Mapping[str, str], after: Mapping[str, str], circumstances: Circumstances
+) -> list[Difference]:
+    """All that the ``circumstances`` don't explain, in the order of the descriptions."""
+    found = []
+    # Where a name ends with a dot, nothing is known of that object or its parts.
+    unknown = tuple(name for name in (*before, *after) if name.endswith("."))
+    for name in {**after, **before}:
+        texts = before.get(name, "None"), after.get(name, "None")
+        if texts[0] != texts[1] and UNKNOWN not in texts and not f"{name}.".startswith(unknown):
+            found.append(Difference(name, before.get(name), after.get(name)))
+    return [one for one in found if not _is_explained(one, circumstances)]
+
+
+def listed(found: Sequence[Difference]) -> str:
+    """The differences for a message, without the attributes that only repeat a setting."""
+    shown: list[Difference] = []
+    for one in found:
+        is_copy = "." in one.name and one.numbers and one.numbers in (s.numbers for s in shown)
+        if not is_copy:
+            shown.append(one)
+    more = len(shown) - _SHOWN
+    return "; ".join(map(str, shown[:_SHOWN])) + f"; and {more} more" * (more > 0)
+
+
+def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
+    before, after = one.before or "", one.after or ""
+    if before.startswith("/") and after.startswith("/"):
+        return circumstances.restart or _is_same_path(before, after, circumstances.directories)
+    if one.changes_meaning:
+        return circumstances.growth != 1 and _follows_size(one, circumstances.growth)
+    if circumstances.restart and (one.numbers is None or "seed" in one.name):
+        return True  # other values usually describe the process, and a seed may be the time
+    if before.startswith(ARRAY) and after.startswith(ARRAY):
+        return not circumstances.seeded or circumstances.growth != 1
+    if circumstances.other_limit and _LIMITED.search(one.name):
+        return True
+    if circumstances.growth == 1:
+        return False
+    # With another number of ranks, rank 0 may hold other layers, or have them wrapped.
+    is_of_layers = one.name[:1].isupper() and (one.numbers is None or not (before and after))
+    return is_of_layers or _follows_size(one, circumstances.growth)
+
+
+def _follows_size(one: Difference, growth: float) -> bool:
+    """Whether it is about the ranks, or was scaled with their number, as a learning rate may be."""
+    if _SIZED.search(one.name):
+        return True
+    if one.numbers is None or one.changes_meaning:
+        return False
+    before, after = one.numbers
+    rounding = max(growth, 1) if before.is_integer() and after.is_integer() and before > 8 else 0
+    scaled = (before * growth**power for power in (1, -1, 0.5))
+    return any(math.isclose(after, value, rel_tol=1e-6, abs_tol=rounding) for value in scaled)
+
+
+def _is_same_path(before: str, after: str, directories: tuple[str, str]) -> bool:
+    """Whether it is in the same place of another working directory, or was moved."""
+    if all(directories) and len(set(map(os.path.relpath, (before, after), directories))) == 1:
+        return True
+    same_name = os.path.basename(before) == os.path.basename(after)
+    is_moved = not os.path.exists(before) or os.path.realpath(before) == os.path.realpath(after)
+    return same_name and is_moved

@@ -1,0 +1,124 @@
+"""What the finished trainers have left in their output folders, as of the end of their script.
+
+The trainer's own checkpoints decide which model it ends with, and a user deletes the folder in
+order to start afresh.  ``outputs.json`` in the checkpoint directory has the list.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+import msgspec
+import xxhash
+
+from ftrain.comms.atomic_file import write_atomically
+
+FILE = "outputs.json"
+_ENTRIES_MAX = 256
+_SAMPLE_BYTES = 1024
+_CLOCK_SKEW_S = 2.0
+_CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")
+_TEMPORARY = re.compile(r"\..*|tmp.*|.*\.(tmp|lock|pid|log|out|err)|ftrain-runs|wandb|__pycache__")
+
+
+class Output(msgspec.Struct):
+    """One trainer's files and subfolders.  Its checkpoints have a digest, the others ""."""
+
+    folder: str
+    entries: dict[str, str] = {}
+
+    def located(self, before: str, now: str) -> str:
+        """The folder, or its place in the output folder ``now`` if it was moved from ``before``."""
+        if os.path.isdir(self.folder) or not (before and now):
+            return self.folder
+        return os.path.normpath(os.path.join(now, os.path.relpath(self.folder, before)))
+
+    def missing(self, folder: str) -> str:
+        """A text about the first entry that ``folder`` no longer has; "" if it has all."""
+        for name, digest in self.entries.items():
+            if not os.path.lexists(path := os.path.join(folder, name)):
+                return f"its output {path} is gone"
+            if digest and digest != _digest(path):
+                return f"its output {path} was replaced"
+        return ""
+
+    def update(self, began_s: float) -> None:
+        """List what is there now: the known entries, checkpoints, and what is new since then."""
+        is_shared = Path.cwd().is_relative_to(self.folder)  # with the script and the user's files
+        found = {}
+        with suppress(OSError), os.scandir(self.folder) as entries:
+            for one in islice(entries, 16 * _ENTRIES_MAX):
+                with suppress(OSError):
+                    if _CHECKPOINT.fullmatch(one.name):
+                        found[one.name] = True
+                    elif is_shared or _TEMPORARY.fullmatch(one.name):
+                        continue
+                    elif one.name in self.entries or one.stat().st_mtime > began_s - _CLOCK_SKEW_S:
+                        found[one.name] = False
+        names = sorted(filter(str.isprintable, found))[:_ENTRIES_MAX]
+        self.entries = {n: _digest(f"{self.folder}/{n}") if found[n] else "" for n in names}
+
+
+class Outputs(msgspec.Struct):
+    """The content of the file."""
+
+    trainers: dict[int, Output] = {}  # by their numbers
+    script_ended: bool = False  # with exit code 0, and no trainer has trained since
+    training: set[int] = set()  # the newest trainer, if it follows another and has not finished
+
+    @staticmethod
+    def read(directory: str | os.PathLike[str]) -> Outputs:
+        """Empty for a run of an earlier release."""
+        try:
+            return msgspec.json.decode(Path(directory, FILE).read_bytes(), type=Outputs)
+        except (OSError, msgspec.DecodeError):
+            return Outputs()
+
+    def write(self, directory: Path) -> None:
+        """Replace the file.  A failed checkpoint reports a full disk."""
+        with suppress(OSError):
+            write_atomically(directory / FILE, msgspec.json.encode(self))
+
+
+def record_output(
+    directory: Path, number: int, folder: str, began_s: float, *, script_ended: bool
+) -> None:
+    """List the ``folder`` of a finished trainer, which this process has called at ``began_s``."""
+    outputs = Outputs.read(directory)
+    if folder and "://" not in folder:
+        output = outputs.trainers.setdefault(number, Output(folder))
+        output.folder = folder
+        output.update(began_s)
+    outputs.script_ended |= script_ended and not outputs.training
+    outputs.training.discard(number)
+    outputs.write(directory)
+
+
+def forget_output(directory: Path, number: int) -> None:
+    """This trainer trains now."""
+    outputs = Outputs.read(directory)
+    if outputs != Outputs():
+        outputs.trainers.pop(number, None)
+        outputs.script_ended, outputs.training = False, {number}
+        outputs.write(directory)
+
+
+def _digest(path: str) -> str:
+    """Of a few bytes of a file, or of a folder's weights, since a copy has other time stamps."""
+    try:
+        if os.path.isdir(path):
+            files = [one for one in Path(path).iterdir() if one.suffix in (".safetensors", ".bin")]
+            weights = [one for one in files if not one.name.startswith("training_args")]
+            if not weights:
+                return ""
+            path = str(min(weights))
+        with open(path, "rb", buffering=0) as file:
+            size = os.fstat(file.fileno()).st_size
+            parts = (os.pread(file.fileno(), _SAMPLE_BYTES, size * n // 8) for n in range(8))
+            return xxhash.xxh3_64_hexdigest(b"".join(parts))
+    except OSError:
+        return ""

@@ -1,0 +1,220 @@
+"""Describes what a script has set up for its Session or trainer, and what its loop reads."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from types import FrameType
+from typing import Any
+
+import torch
+
+from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
+from ftrain.runtime.extensions.checks.unsaved.values import look_at
+from ftrain.runtime.extensions.experiment.description import Description, Settings
+from ftrain.runtime.extensions.experiment.differences import (
+    ADAPTER,
+    MODEL_CONFIG,
+    UNKNOWN,
+    Circumstances,
+    Difference,
+    differences,
+)
+from ftrain.runtime.extensions.experiment.harmless import ORIGIN
+from ftrain.runtime.extensions.experiment.program import TrainerCall
+from ftrain.runtime.extensions.experiment.source import Read, forget_sources, loops_of
+from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.loop_variables import local_variables, script_frames
+from ftrain.runtime.state.optimizer_state import first_state
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.stages import STAGE
+from ftrain.runtime.state.values.objects import classes, is_loader, module_of
+from ftrain.runtime.state.values.walker import is_atom
+
+_LOOP = "the loop in "  # begins the name of its code
+# Training sets these.  The first forward pass infers a problem type that the script has left out.
+_PROGRESS = ("params", "param_names", "initial_lr")
+_INFERRED = "problem_type"
+_NOT_SETTINGS = ("trainer", "scaler", STAGE)  # among the registered objects
+
+
+def describe_set_up(run: RunState, call: TrainerCall, *, in_full: bool = True) -> dict[str, str]:
+    """Before any restore.  Not ``in_full``: only what is quick to read, for a restart."""
+    training, layers = run.training, _layers(run)
+    registered = (*training.optimizers.values(), *training.objects.values())
+    found = Description(call.output, selects=call.selects, skipped=map(id, (*layers, *registered)))
+    _add_configs(found, layers)
+    if in_full:
+        for name, value in call.parts.items():
+            found.add(name, value)
+        if is_loader(type(run.data.data)):
+            found.add("data", run.data.data)
+        _add_optimizers(found, run)
+        _add_layers(found, layers)
+        forget_sources()
+    return call.configuration | found.texts()
+
+
+def describe_models(run: RunState) -> dict[str, str]:
+    """The part of :func:`describe_set_up` that training may change, and a later trainer may see."""
+    found = Description(skipped=map(id, layers := _layers(run)), reads_code=False)
+    _add_configs(found, layers)
+    _add_layers(found, layers)
+    return found.texts()
+
+
+def _layers(run: RunState) -> list[torch.nn.Module]:
+    models = run.training.models.values()
+    return list({id(one): one for model in models for one in model.modules()}.values())
+
+
+def _is_a(value: object, *names: str) -> bool:
+    return any(one.__name__ in names for one in classes(type(value)))
+
+
+def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
+    """Add the configurations of Hugging Face's models and adapters."""
+    seen: set[int] = set()
+    for held in map(vars, layers):
+        adapters = held.get("peft_config")
+        for config in (held.get("config"), *(adapters.values() if type(adapters) is dict else ())):
+            if config is None or id(config) in seen:
+                continue
+            seen.add(id(config))
+            if _is_a(config, "PeftConfigMixin"):
+                _add_config(found, config, ADAPTER, seen)
+            elif _is_a(config, "PreTrainedConfig", "PretrainedConfig"):
+                _add_config(found, config, MODEL_CONFIG, seen)
+        found.skip(adapters)
+
+
+def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) -> None:
+    found.skip(config)
+    constructors = (vars(one).get("__init__") for one in classes(type(config)))
+    codes = (getattr(inspect.unwrap(one), "__code__", None) for one in constructors if one)
+    declared = {name for code in codes if code for name in code.co_varnames}
+    declared.update(getattr(config, "__dataclass_fields__", ()))
+    values = {k.lstrip("_"): one for k, one in vars(config).items() if _is_setting(k)}
+    for name, value in values.items():
+        if _is_a(value, "PreTrainedConfig", "PretrainedConfig"):
+            seen.add(id(value))
+            _add_config(found, value, f"{prefix}{name}.", seen)
+        elif name == _INFERRED and value is None:
+            found.add_text(prefix + name, UNKNOWN)
+        else:  # a script may keep its own settings there, such as the weight of a loss
+            found.add_all(prefix if name in declared else "config.", {name: value})
+
+
+def _is_setting(name: str) -> bool:
+    return name not in ORIGIN and (name[:1] != "_" or name.startswith("_attn_implementation"))
+
+
+def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
+    """Add the modules' classes and plain attributes.  One name stands for all of a class."""
+    for layer in layers:
+        kind = type(layer).__name__.removeprefix("FSDP")
+        found.add_text(f"the class {kind}", "in the model")
+        held = found.settings_of(layer).items()
+        plain = {k: one for k, one in held if k not in ORIGIN and not torch.is_tensor(one)}
+        found.add_all(f"{kind}.", plain, depth=1)
+
+
+def _add_optimizers(found: Description, run: RunState) -> None:
+    """A script that has loaded its own checkpoint has moved the rates and the other objects on."""
+    training, has_stepped = run.training, False
+    for name, optimizer in training.optimizers.items():
+        state = first_state(optimizer) if hasattr(optimizer, "state") else {}
+        has_stepped |= bool(state) and bool(state.get("step", 1))
+        found.add_text(
+            f"optimizer ({name})" if name != "optimizer" else name, type(optimizer).__name__
+        )
+        for group in getattr(optimizer, "param_groups", ()):
+            values = {key: one for key, one in group.items() if key not in _PROGRESS}
+            values["lr"] = group.get("initial_lr", group.get("lr"))
+            if has_stepped and "initial_lr" not in group:
+                found.add_text("optimizer.lr", UNKNOWN)
+            found.add_all("optimizer.", values)
+    for name, one in training.objects.items():
+        if name in _NOT_SETTINGS:
+            continue
+        if has_stepped:
+            found.add_text(f"{name}.", UNKNOWN)
+        else:
+            found.add(name, Settings(one), depth=1)
+
+
+# ---- a Session's loop
+
+
+def lines_of_callers() -> dict[int, int]:
+    """The line that each of the script's functions on the stack is at, by the id of its frame."""
+    return {id(frame): frame.f_lineno for frame in script_frames(sys._getframe())}
+
+
+class LoopValues:
+    """The code of the loop that is about to begin, and the values that it reads.
+
+    ``set_up``: the result of :func:`lines_of_callers` when the Session was created.
+    """
+
+    def __init__(self, run: RunState, set_up: Mapping[int, int]) -> None:
+        self._run = run
+        found = Description(skipped=_restored(run))
+        for frame in script_frames(sys._getframe()):
+            if (code := loops_of(frame, set_up.get(id(frame), 0))) is not None:
+                module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_qualname
+                name = _LOOP + ("the script" if function == "<module>" else f"{function}()")
+                found.add_code(name, code, module, _variables(frame))
+        forget_sources()
+        self.texts = found.texts()
+        self._reads = found.reads
+
+    def differences(self, saved: Mapping[str, str], given: Circumstances) -> list[Difference]:
+        """Without those that reach only logs, or come from the clock, the host or the restore."""
+        loops = ({name for name in one if name.startswith(_LOOP)} for one in (saved, self.texts))
+        # A program with several stages may begin with another loop than the saved launch did.
+        if next(loops) != next(loops) or not (found := differences(saved, self.texts, given)):
+            return []
+        look = look_at(self._run)
+        script = ScriptAnalysis(look, look.modules)
+        influence = script.influence
+        relevant = {name for _, name in influence.relevant}
+        varying = {name for _, name in (*script.derived, *influence.timers, *influence.of_process)}
+
+        def matters(name: str) -> bool:
+            module, read = self._read_of(name)
+            if name.rpartition(".")[2] in varying:
+                return False
+            if read is None or module not in look.modules:
+                return True
+            return relevant.issuperset((read.variable, *read.attributes))
+
+        return [one for one in found if matters(one.name)]
+
+    def _read_of(self, name: str) -> tuple[str, Read | None]:
+        while name and name not in self._reads:
+            name = name.rpartition(".")[0]
+        return self._reads.get(name, ("", None))
+
+
+def _restored(run: RunState) -> Iterator[int]:
+    """The ids of the objects that a restore writes to, or that the set-up's description has."""
+    training = run.training
+    own = (*training.optimizers.values(), *training.objects.values(), run.data.data, run.user)
+    held = (one for one in run.user.values() if not is_atom(one))
+    yield from map(id, (*_layers(run), *own, *held))
+    yield from KEPT.held()
+
+
+def _variables(frame: FrameType) -> dict[str, Any]:
+    """The frame's variables, but for the kept ones and the Session."""
+    module = str(frame.f_globals.get("__name__"))
+    scopes = module, f"{module}:{frame.f_code.co_qualname}"
+    found = frame.f_globals | local_variables(frame)
+    return {
+        name: value
+        for name, value in found.items()
+        if not any((scope, name) in KEPT.names for scope in scopes)
+        if not module_of(type(value)).startswith("ftrain.")
+    }
