@@ -138,13 +138,15 @@ class Word(IntEnum):
     HEARTBEAT_THREAD = 128  # its id in the kernel
     RESTORE_BYTES = 129  # that this generation's restore has read so far
     RESTORE_TOTAL_BYTES = 130  # ... and has to read; 0 = not known yet
-    RESUMED = 131  # 1 = the state of the restore plan is in the script's objects
+    RESUMED = 131  # STEP_OFFSET plus one, of the Session that trains on from the restore plan
     KEEP_EPOCH = 132  # of a snapshot that needs a checkpoint before the next trainer begins
     KEEP_STEP = 133  # its boundary, written last; 0 = none
     SCRIPT_START = 134  # a messages.ScriptStart, of a script that runs no Session loop
     SCRIPT_START_STEP = 135  # its count before its first step
     COUNTED_STEP_NS = 136  # its mean step time
     FIRM_STEP = 137  # where a trainer has saved or ended; the restart check can't go behind it
+    STEP_OFFSET = 138  # STEP minus the steps of the newest Session or trainer
+    COMPLETE = 139  # 1 = that one has restored a state that has no step left
     SUCCEEDED_PID = 150  # the process has only its exit handlers and the exit with code 0 left
     COLLECTIVES_UNREAD = 160  # 1 = the tables lack what torch's flight recorder has
     GROUPS_READ = 161  # rows in the table of what it has shown

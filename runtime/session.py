@@ -658,8 +658,8 @@ def _note_start(environment: RankEnvironment, run: RunState) -> None:
     if is_complete and environment.context is None and environment.rank == 0:
         key = "checkpoint.dir" if environment.config.checkpoint.dir else "launch.run_dir"
         note(
-            f"already complete at step {run.step} (total_steps); nothing to do; to start a new run,"
-            f' give another directory: Session(config=["{key}=DIR"])'
+            f"already complete at step {run.step} (total_steps), so no step is left to train; to"
+            f' start a new run, give another directory: Session(config=["{key}=DIR"])'
         )
 
 

@@ -292,6 +292,8 @@ class Updates:
     every_steps: int = 0  # the most steps that a recent one took
     repair: Repair = Repair.NONE  # the newest that was ordered
     paused: bool = False  # a trainer has stopped below its limit
+    step_offset: int | None = None  # the run's step minus the trainer's; None before the restore
+    complete: bool = False  # the trainer or Session has restored a state that has no step left
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,6 +60,7 @@ from ftrain.launch.agent.slow_exits import SlowExits
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.standby import StandbyRanks
 from ftrain.launch.common.exits import exits_by_itself
+from ftrain.launch.common.formatting import step_text
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
@@ -600,11 +601,12 @@ class RankRunner:
     def _report_state_use(self, group: RankGroup, progress: Progress) -> None:
         """The ranks have resumed, or a program's next trainer is about to begin."""
         formation = group.formation
-        if progress.resumed and not group.resumed and (version := formation.restore.version):
+        version = formation.restore.version
+        if progress.resumed_offset >= 0 and not group.resumed and version:
             group.resumed = True
             if group.ranks[0].rank == 0 and not formation.restarts:
-                text = f"ftrain: resumes at step {version.step} from the checkpoint"
-                self._coordinator.notify("info", text)
+                where = step_text(version.step, progress.resumed_offset)
+                self._coordinator.notify("info", f"ftrain: resumes at {where} from the checkpoint")
         if progress.keep is not None and progress.keep != group.keep:
             group.keep = keep = progress.keep
             self._coordinator.notify("save", "", step=keep.step + 1, epoch=keep.epoch)

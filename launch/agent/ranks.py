@@ -136,7 +136,7 @@ class Progress:
     step_s: float  # median
     total_steps: int  # 0 unknown
     save_step: int  # boundary of the newest session.save() of all ranks, plus one
-    resumed: bool = False  # all have the state of the restore plan
+    resumed_offset: int = -1  # of the trainer that trains on from the restore plan; -1: none does
     keep: VersionId | None = None  # the next trainer waits for a checkpoint of this snapshot
     kept_min: int = -1  # the lowest of the boundaries behind `kept_max`
 
@@ -288,7 +288,10 @@ class RankGroup:
         """How far training has come, in optimizer updates."""
         step = min(rank.page[Word.UPDATED_STEP] for rank in self.ranks)
         paused = bool(self._latest(Word.TRAINER_PAUSED))
-        return Updates(step, self._latest(Word.UPDATE_STEPS), self.repair, paused)
+        restored = all(rank.page[Word.RESTORED_NS] for rank in self.ranks)
+        offset = self.ranks[0].page[Word.STEP_OFFSET] if restored else None
+        complete = all(rank.page[Word.COMPLETE] for rank in self.ranks)
+        return Updates(step, self._latest(Word.UPDATE_STEPS), self.repair, paused, offset, complete)
 
     def set_repair(self, repair: Repair) -> None:
         """During any repair, the ranks don't leave their last step to the snapshot manager."""
@@ -369,7 +372,7 @@ class RankGroup:
             step_s=median_ns / _SECOND_NS,
             total_steps=pages[0][Word.TOTAL_STEPS],
             save_step=min(page[Word.SAVE_STEP] for page in pages),
-            resumed=all(page[Word.RESUMED] for page in pages),
+            resumed_offset=min(page[Word.RESUMED] for page in pages) - 1,
             keep=VersionId(pages[0][Word.KEEP_EPOCH], keep_step) if keep_step else None,
         )
 

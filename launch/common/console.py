@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.common.formatting import step_text
 from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.terminal import (
     BARS_RECORD,
@@ -193,17 +194,20 @@ def progress_text(text: str, data: Mapping[str, object]) -> str:
     step, total = data.get("step"), data.get("total_steps")
     if not isinstance(step, int):
         return text
-    parts = [f"step {step}/{total}" if isinstance(total, int) and total > 0 else f"step {step}"]
+    offset = data.get("step_offset")
+    offset = offset if isinstance(offset, int) else 0
+    parts = [step_text(step, offset, total if isinstance(total, int) else 0)]
     rate, loss = data.get("steps_per_s"), data.get("loss")
     if isinstance(rate, (int, float)) and rate > 0:
         parts.append(f"{rate:.3g} steps/s")
     if isinstance(loss, (int, float)) and loss != 0:
         parts.append(f"loss {loss:.4g}")
     snapshot = data.get("snapshot_step")
-    if isinstance(snapshot, int) and snapshot >= 0:
+    if isinstance(snapshot, int) and snapshot >= offset:  # an older one is another trainer's
         parity = data.get("protected_step")
-        protected = isinstance(parity, int) and parity >= 0
-        parts.append(f"snapshot {snapshot}" + (f" (parity {parity})" if protected else ""))
+        parts.append(f"snapshot {snapshot - offset}")
+        if isinstance(parity, int) and parity >= offset:
+            parts[-1] += f" (parity {parity - offset})"
     if lapsed := data.get("lapsed"):
         parts.append(f"LAPSED: {lapsed}")
     incidents = data.get("incidents")

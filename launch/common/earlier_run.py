@@ -1,4 +1,4 @@
-"""Tells a user who may have meant a new run that this launch continues an earlier one."""
+"""Tells a user who may have meant a new run that this launch has found an earlier one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from ftrain.launch.common.arguments import difference_text
 def changed_arguments(job: JobSpec) -> list[str]:
     """A note if there is a checkpoint to resume, and the last launch had other arguments.
 
-    They come from ``job.json``, which only its owner can read: call this before it is replaced.
+    Only the ranks know whether they resume it, and say so later.
+
+    The arguments are in ``job.json``, which only its owner can read: call this before replacing it.
     """
     checkpoint = job.config.checkpoint
     with suppress(OSError, ValueError, LookupError, TypeError):  # a new run
@@ -22,8 +24,8 @@ def changed_arguments(job: JobSpec) -> list[str]:
         changes = difference_text(before[1:], job.argv[1:])
         if changes and checkpoint.enabled and DurableStore(checkpoint.dir).survey().versions:
             return [
-                f"the script's arguments differ from the last launch: {changes}. This launch"
-                f" continues the run in {job.run_dir}; {new_run_advice(job)}"
+                f"the script's arguments differ from the last launch: {changes}. The run in"
+                f" {job.run_dir} already has a checkpoint; {new_run_advice(job)}"
             ]
     return []
 

@@ -68,7 +68,6 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.pacing import batch_interval_s
 from ftrain.launch.common.arguments import command_text
-from ftrain.launch.common.earlier_run import new_run_advice
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     AuditEvent,
@@ -116,6 +115,7 @@ from ftrain.launch.coordinator.hardware import JobHardware
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.lapses import JobLapses
+from ftrain.launch.coordinator.last_line import last_line
 from ftrain.launch.coordinator.nodes import HostNames, NodeChanges
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.own_checkpoints import choose_checkpoint, first_start_notice
@@ -149,6 +149,7 @@ from ftrain.launch.reporting.incidents import (
 )
 from ftrain.launch.reporting.protection import write_sample
 from ftrain.launch.reporting.summary import LaunchSummary, SummarizingLog
+from ftrain.launch.reporting.trainers import trainer_at, trainers_of
 from ftrain.recovery.injection.coordinator_hold import write_pid
 from ftrain.recovery.protocol.audit import Outcome
 from ftrain.recovery.protocol.numerics import NumericsRules
@@ -877,6 +878,7 @@ class Coordinator:
 
     def _on_report(self, report: NodeReport) -> None:
         self._names.hear(report)
+        self._progress.hear(report)  # first: the line of a resume needs it
         self._incidents.hear(report)
         self._hardware.hear(report, in_incident=self._machine.hard.incident is not None)
         self._costs.hear(report)
@@ -1000,6 +1002,8 @@ class Coordinator:
         self._incidents.add(self._last_step.annotate(record), nodes)
 
     def _report_incident(self, record: IncidentRecord | ResumeRecord) -> None:
+        if isinstance(record, ResumeRecord):
+            record = replace(record, complete=self._account.complete)
         self._log(record.event(self._launch))
         kind = "incident" if isinstance(record, IncidentRecord) else "info"
         self._notifier.show(Notice(kind, record.line, {"step": record.step}))
@@ -1074,27 +1078,21 @@ class Coordinator:
             self._costs.finish(self._machine.member_reports())
         self._lapses.finish()
         self._failure_rate.look(time.monotonic())  # an end that loses updates is a sign of trouble
-        rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         code = effect.exit_code
-        saved = effect.exit_code == 75 and hard.durable is not None
-        refused = self._events.summary.launches[self._launch].restart_obstacles
-        told = "the next launch" in effect.reason or refused
-        again = "; the same command resumes from there" if saved and not told else ""
-        if code == 75 and not saved and self._job.config.launch.resume_from:
-            again = "; the same command resumes from the script's newest checkpoint"
-        if not effect.exit_code and any(r.updates.paused for r in self._machine.member_reports()):
-            again = ", but the trainer has only paused: the same command continues the run"
-        if (stopped := self._account.diagnosis.learning_stopped_at) is not None:
-            again = f", but nothing was learned since step {stopped}: roll the run back"
-        complete = complete_at(hard, self._progress.total_steps) if effect.exit_code == 0 else 0
-        text = f"ftrain: {effect.reason}{self._repair.note_on(hard.durable) or again}"
-        if complete:
-            text = f"ftrain: already complete at step {complete} (total_steps); nothing to do"
-            text += f"; {new_run_advice(self._job)}"
+        text = last_line(
+            self._job,
+            effect,
+            self._events.summary.launches[self._launch],
+            saved=hard.durable is not None,
+            paused=any(report.updates.paused for report in self._machine.member_reports()),
+            unsound=self._repair.note_on(hard.durable),
+        )
+        rows = self._summary_rows()
         if code != EXIT_FORCED and (lost := await self._owner.end_text(hard.durable)):
             code, text = EXIT_FAILED, f"ftrain: {lost}"  # after 75, a scheduler would run it again
         self._notifier.announce(Notice("info" if code in (0, 75) else "error", text, {}))
         helped = self._job.asks_for_help and not (effect.exit_code or self._account.step)
+        complete = not (effect.exit_code or self._account.incidents) and complete_at(self._account)
         if not (complete or helped):
             counted = self._account.counted_step
             self._notifier.announce(
@@ -1102,6 +1100,14 @@ class Coordinator:
             )
         end = Notice("end", text.removeprefix("ftrain: "), {"exit_code": code})
         await self._notifier.announce_last(end, self._files)
+
+    def _summary_rows(self) -> dict[str, Any]:
+        account = self._account
+        if account.step_offset is None:  # the ranks were refused or stopped before their restore
+            run_dir = Path(self._job.run_dir)
+            if trainer := briefly(lambda: trainer_at(trainers_of(run_dir), account.step), None):
+                account = replace(account, step_offset=trainer.step_offset)
+        return account.rows(time.time(), max(0, self._machine.hard.restarts - 1))
 
 
 def main() -> int:

@@ -74,15 +74,22 @@ class Progress:
         """The ranks run again: the steps before say nothing about the rate from now on."""
         self._rate = Rate()
 
+    def hear(self, report: NodeReport) -> None:
+        """Take a node's report, which names the trainer's offset once its ranks have restored."""
+        if report.updates.step_offset is not None:
+            self._account.step_offset = report.updates.step_offset
+            self._account.complete = report.updates.complete
+
     def notice(self, reports: Sequence[NodeReport], now_s: float) -> Notice:
         """Where the run is; ``reports``: of all nodes, at least one."""
-        step = min(report.step for report in reports)
-        self._account.step = step
-        step = max(step, *(report.counted_step for report in reports))
+        slowest = min(reports, key=lambda report: report.step)
+        self._account.step = slowest.step
+        step = max(slowest.step, *(report.counted_step for report in reports))
         committed = [r.committed.step for r in reports if r.committed is not None]
         protected = protected_everywhere(reports)
         data: dict[str, object] = {
             "step": step,
+            "step_offset": slowest.updates.step_offset or 0,
             "total_steps": self.total_steps,
             "steps_per_s": self._rate.update(step, now_s),
             "loss": reports[0].loss,

@@ -36,6 +36,7 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.reporting.diagnosis import hardware_text
+from ftrain.launch.reporting.summary import Account
 from ftrain.recovery.protocol.restart_check import alarm
 
 _SECOND_NS = 1_000_000_000
@@ -156,14 +157,16 @@ class ResumeRecord:
     step: int
     new_epoch: int
     check: RestartCheck | None = None  # None: it is not known yet
+    complete: bool = False  # the state has no step left
 
     @property
     def line(self) -> str:
         """The resume in one line for the terminal."""
+        text = f"step {self.step}: {'restored' if self.complete else 'resumed'}."
         if (check := self.check) is None:
-            return f"step {self.step}: resumed."
+            return text
         caveat = f" {check.remedy}." * bool(check.remedy and check.outcome != CheckOutcome.DIFFERS)
-        return f"step {self.step}: resumed. Check: {check.outcome} ({check.reason}).{caveat}"
+        return f"{text} Check: {check.outcome} ({check.reason}).{caveat}"
 
     @property
     def warning(self) -> str:
@@ -368,12 +371,11 @@ def begins(restore: RestorePlan, published: VersionKey | None = None) -> str:
     return f"found the checkpoint of step {restore.version.step}"  # the script may not use it
 
 
-def complete_at(hard: MembershipHard, total_steps: int) -> int:
-    """The last step, when the launch found it done already; 0 when there was something to do."""
-    version = hard.formation.restore.version if hard.formation is not None else None
-    if version is None or hard.formations > 1 or not 0 < total_steps <= version.step:
+def complete_at(account: Account) -> int:
+    """The last step of the Session or trainer, if the launch found it done already; else 0."""
+    if not (account.only_restored and account.complete):
         return 0
-    return version.step
+    return account.step - (account.step_offset or 0)
 
 
 def _source(restore: RestorePlan) -> str:

@@ -45,6 +45,7 @@ class RankStatus:
     step_overhead: float = 0.0  # the part of it that longer intervals would not save
     mtbf_s: float = 0.0  # that the intervals assume; 0: they don't follow the failure rate
     node_mtbf_s: float = 0.0
+    step_offset: int = 0  # the steps above are the run's: this many more than the trainer's own
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +125,7 @@ def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
             step_overhead=page[Word.STEP_OVERHEAD_PPM] / 1e6,
             mtbf_s=page[Word.MTBF_S],
             node_mtbf_s=page[Word.NODE_MTBF_S],
+            step_offset=0 if page[Word.COUNTED_STEP] else page[Word.STEP_OFFSET],
             step=page[Word.COUNTED_STEP] or page[Word.STEP],  # last, so that no copy is newer
         )
     finally:

@@ -29,7 +29,13 @@ from ftrain.launch.common.events import (
     read_log,
     read_records,
 )
-from ftrain.launch.common.formatting import age_text, count_text, end_text, table_text
+from ftrain.launch.common.formatting import (
+    age_text,
+    count_text,
+    end_text,
+    own_steps_text,
+    table_text,
+)
 from ftrain.launch.common.host_names import node_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.common.waits import read_waits, wait_text
@@ -47,7 +53,7 @@ from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.rounds import DilocoStatus, diloco_text, read_diloco
 from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
-from ftrain.launch.reporting.trainers import TrainerStatus, trainers_of
+from ftrain.launch.reporting.trainers import TrainerStatus, trainer_at, trainers_of
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
 
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
@@ -347,13 +353,16 @@ def fleet_unsaved_text(run_dir: Path, launched: Collection[Path]) -> str:
     return lapse_text(Lapse.at(FINAL, end.step, saved, step_s)) if saved < end.step else ""
 
 
-def saved_text(saved: SavedStatus) -> str:
+def saved_text(saved: SavedStatus, *, several_trainers: bool = False) -> str:
     """One line; empty when there is nothing to say."""
     parts = []
+    whose = " of the run" * several_trainers
     if saved.durable_step >= 0:
-        parts.append(f"checkpoint: step {saved.durable_step}, {age_text(saved.durable_age_s)} old")
+        age = age_text(saved.durable_age_s)
+        parts.append(f"checkpoint: step {saved.durable_step}{whose}, {age} old")
     if saved.copied_step >= 0:
-        parts.append(f"remote copy: step {saved.copied_step}, {age_text(saved.copied_age_s)} old")
+        age = age_text(saved.copied_age_s)
+        parts.append(f"remote copy: step {saved.copied_step}{whose}, {age} old")
     if saved.copies_failed:
         parts.append(f"{count_text(saved.copies_failed, 'copy', 'copies')} failed since")
     return "; ".join(parts)
@@ -405,7 +414,9 @@ def _newest_checkpoint(path: Path) -> tuple[int, str]:
     return -1, next(iter(survey.problems), "")
 
 
-def _past_text(past: PastStatus, *, resumable: bool, doubt: str) -> str:
+def _past_text(
+    past: PastStatus, trainers: Sequence[TrainerStatus], *, resumable: bool, doubt: str
+) -> str:
     """How the run ended and, if the same command alone decides that, how it goes on."""
     code = past.exit_code
     text = doubt or "killed before it recorded an exit code"
@@ -419,9 +430,13 @@ def _past_text(past: PastStatus, *, resumable: bool, doubt: str) -> str:
         again = "; the same command resumes from the newest match of --resume-from"
         again *= past.resumes_script and resumable and code != 0
         return f"{text}; only the script itself saves checkpoints{again}"
-    text += (
-        f"; {count_text(past.step, 'step')} completed" if past.step else "; no step was recorded"
-    )
+    if trainer := trainer_at(trainers, past.step):
+        steps = count_text(past.step - trainer.step_offset, "step")
+        text += f"; {steps} completed by trainer {trainer.number}"
+    elif past.step:
+        text += f"; {count_text(past.step, 'step')} completed"
+    else:
+        text += "; no step was recorded"
     text = "; ".join((text, *past.marked))
     if past.durable_step < 0:
         again = "" if code == 0 or not resumable else "; the same command starts from the beginning"
@@ -433,7 +448,8 @@ def _past_text(past: PastStatus, *, resumable: bool, doubt: str) -> str:
         return f"{text}; {what}{again}"
     done = code == 0 and not past.marked
     again = "" if done or not resumable else "; the same command resumes from there"
-    return f"{text}; newest checkpoint at step {past.durable_step}{again}"
+    whose = " of the run" * bool(trainers)
+    return f"{text}; newest checkpoint at step {past.durable_step}{whose}{again}"
 
 
 def status_text(status: RunStatus, *, single_job: bool) -> str:
@@ -452,11 +468,12 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         refused = past.exit_code == UsageError.exit_code or status.restart_obstacles
         resumable = single_job and not (unknown or refused)
         reason = one_line(status.reason)
-        text = _past_text(past, resumable=resumable, doubt=reason if unknown else "")
+        doubt = reason if unknown else ""
+        text = _past_text(past, status.trainers, resumable=resumable, doubt=doubt)
         if reason and (past.exit_code or status.diagnosis.numerics) and not unknown:
             text += f"\nlast message: {reason}"
         return head + text + findings
-    if line := saved_text(status.saved):
+    if line := saved_text(status.saved, several_trainers=bool(status.trainers)):
         head += f"{line}\n"
     lines = (table_text(list(_rows(status))), *_node_lines(status), *status.protection.lines())
     return head + "\n".join(lines) + findings + waits
@@ -486,16 +503,16 @@ def _node_lines(status: RunStatus) -> Iterator[str]:
 
 
 def _cells(rank: RankStatus) -> tuple[str, str, str, str, str, str, str, str]:
-    total = f"/{rank.total_steps}" if rank.total_steps else ""
+    snapshot = rank.snapshot_step - rank.step_offset
     return (
         str(rank.rank),
         str(rank.pid or "-"),
         rank.phase,
         f"{rank.phase_s:.1f} s",
-        f"{rank.step}{total}",
+        own_steps_text(rank.step, rank.step_offset, rank.total_steps),
         "" if rank.loss is None else f"{rank.loss:.4g}",
         f"{rank.step_s * 1e3:.1f} ms" if rank.step_s else "",
-        str(rank.snapshot_step) if rank.snapshot_step >= 0 else "",
+        str(snapshot) if snapshot >= 0 else "",
     )
 
 

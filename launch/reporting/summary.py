@@ -19,7 +19,7 @@ import msgspec
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.background import FileQueue
 from ftrain.comms.events import EventLog
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import Formation, VersionId
 from ftrain.launch.common.events import (
     CannotRestartEvent,
     CopiedEvent,
@@ -79,6 +79,9 @@ class Account:
     running_s: float = 0.0  # when every rank first had done a step; 0: not yet
     first_step: int = 0  # boundary that the launch began with
     step: int = 0  # boundary reached
+    found_step: int = 0  # the lowest boundary that a generation was to restore
+    step_offset: int | None = None  # `step` minus the newest trainer's; None before a restore
+    complete: bool = False  # that trainer or Session has restored a state that has no step left
     step_s: float = 0.0  # median step time
     incidents: int = 0
     failed_starts: int = 0
@@ -107,6 +110,18 @@ class Account:
         """Every rank has done its first step."""
         self.running_s, self.first_step = now_s, first_step
         self.restart_before_s = self.restart_s
+
+    def formed(self, formation: Formation) -> None:
+        """A generation is about to start."""
+        version = formation.restore.version
+        step = version.step if version is not None else 0
+        self.found_step = min(step, self.found_step) if formation.restarts else step
+
+    @property
+    def only_restored(self) -> bool:
+        """Whether the ranks have restored an earlier launch's state, and trained no step."""
+        has_restored = self.step_offset is not None and self.counted_step <= 0
+        return has_restored and 0 < self.found_step == self.step
 
     def count(
         self, restart_s: float, steps_recomputed: int, detection_s: float = 0.0, step_s: float = 0.0
@@ -152,13 +167,9 @@ class Account:
         elapsed_s, lost_s = split.elapsed_s, split.lost_s
         starts = max(restarts + 1, self.failed_starts)
         failed = f" ({self.failed_starts} of {starts} starts failed)" if self.failed_starts else ""
-        done = max(0, self.step - self.first_step) if self.running_s else 0
-        steps = f"{self.step} ({done} in this launch)"
-        if self.counted_step >= 0:
-            steps = f"{self.counted_step} (optimizer steps)" if self.counted_step else "unknown"
         if self.counted_step == 0 or not self.steps_known:
             return {
-                "steps": steps,
+                **self._steps_rows(),
                 "incidents": self.incidents,
                 "restarts": f"{restarts}{failed}",
                 "steps recomputed": "unknown" if restarts else 0,
@@ -171,7 +182,7 @@ class Account:
             if lost_s[cause] >= 0.005
         )
         return {
-            "steps": steps,
+            **self._steps_rows(),
             "incidents": self.incidents,
             "restarts": f"{restarts}{failed}",
             "steps recomputed": self.steps_recomputed,
@@ -184,6 +195,19 @@ class Account:
             ),
             **self.diagnosis.rows(),
             **self._traffic_row(),
+        }
+
+    def _steps_rows(self) -> dict[str, str]:
+        if (counted := self.counted_step) >= 0:
+            return {"steps": f"{counted} (optimizer steps)" if counted else "unknown"}
+        done = max(0, self.step - self.first_step) if self.running_s else 0
+        if not self.step_offset:
+            return {"steps": f"{self.step} ({done} in this launch)"}
+        own = max(0, self.step - self.step_offset)
+        whose = " of the last trainer" if done > own else ""
+        return {
+            "steps": f"{own}{whose} ({done} in this launch)",
+            "steps of the run": f"{self.step}, as checkpoints are numbered",
         }
 
     def _checks_row(self) -> dict[str, str]:
@@ -308,6 +332,7 @@ class LaunchSummary:
                 self.published_steps.append(event.version.step)
             case FormationEvent():
                 self.resumes_script = event.formation.matched_ns > 0
+                self.account.formed(event.formation)
             case ParityCoverageEvent():
                 self.parity_reported = True
             case ParityEvent():

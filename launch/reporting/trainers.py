@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +22,7 @@ class TrainerStatus:
     last_step: int  # -1: it may go on
     finished: bool
     checkpoint_step: int  # of its pinned checkpoint; -1: none
+    step_offset: int = 0  # the run's step minus its own
 
     def __str__(self) -> str:
         steps = f"from step {self.first_step} of the run"
@@ -29,6 +31,11 @@ class TrainerStatus:
         if self.checkpoint_step >= 0:
             steps += f", pinned checkpoint at step {self.checkpoint_step}"
         return f"{self.name}: {'finished' if self.finished else 'unfinished'}, {steps}"
+
+
+def trainer_at(trainers: Sequence[TrainerStatus], step: int) -> TrainerStatus | None:
+    """The trainer that has brought the run to ``step``."""
+    return next((one for one in reversed(trainers) if one.first_step < step), None)
 
 
 def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
@@ -46,6 +53,7 @@ def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
             one.last_step,
             one.ended,
             one.checkpoint[1] if one.checkpoint else -1,
+            one.offset,
         )
         for one in records
     )

@@ -120,7 +120,10 @@ class Generation:
             with waiting():
                 run.load_buckets(small, note)
                 run.training.all_ranks_loaded()
-        self.page[Word.RESUMED] |= self.follows_plan
+        self.page[Word.STEP_OFFSET] = run.step_offset
+        self.page[Word.COMPLETE] = small is not None and run.finished
+        if self.follows_plan and not run.finished:
+            self.page[Word.RESUMED] = run.step_offset + 1
         if run.step_offset or run.inherited_step >= 0:
             total = run.total_steps or 0
             self.page[Word.TOTAL_STEPS] = int(total) if math.isfinite(total) else 0

@@ -128,7 +128,12 @@ def test_folds_end_as_without_ftrain(tmp_path, warm_imports, framework, skips, l
     assert len(trained) == 24
     assert {step for step, count in trained.items() if count > 1} <= {"1:4", "1:5", "1:6"}
     assert ("has finished before" in second.shown) == (skips == "again")
-    assert f"resumes at step {status.past.durable_step} from the checkpoint" in second.shown
+    saved = status.past.durable_step
+    where = f"step {saved - 16} (step {saved} of the run)"
+    assert f"resumes at {where} from the checkpoint" in second.shown
+    assert f" {saved - 16} of the last trainer ({saved} in this launch)\n" in first.shown
+    assert f" 8 ({24 - saved} in this launch)\n" in second.shown
+    assert "; 8 steps completed by trainer 3;" in ftrain("status", first.run_dir)
     assert "Check: exact" in second.shown
     found = [(one.first_step, one.checkpoint_step, one.finished) for one in status.trainers]
     assert found == [(0, 8, True), (8, 16, True), (16, -1, False)]
@@ -205,6 +210,8 @@ def test_a_launch_that_would_not_use_the_saved_state_says_so(stages):
     warning = unattached.index("The run had --attach: stop this launch, and add that to resume")
     assert warning < unattached.index("step first 2")
     assert "resumes at" not in refused + unattached
+    assert "continues the run" not in refused
+    assert "no step was trained" not in unattached
 
 
 @pytest.mark.end_to_end
@@ -226,3 +233,5 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
     again = stages("a", "8")
     assert ("step first" in again, "step second" in again) == (False, False)
     assert weights(again) == weights(longer)
+    assert "already complete at step 6 of the trainer, so no step was trained" in again
+    assert "resumes" not in again

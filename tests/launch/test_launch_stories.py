@@ -133,9 +133,10 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     assert f"ftrain: resumes at step {saved[1]} from the checkpoint\n" in again.shown
     assert "arguments differ" not in again.shown
     third = run_launch(tmp_path, "seed=3", arguments=("--lr=2", "--hub-token=hush"))
-    assert f"ftrain: already complete at step {steps} (total_steps); nothing to do;" in third.shown
-    assert "nothing to do; to start a new run, give another --run-dir\n" in third.shown
-    assert "the last launch: --lr=2 (new), --hub-token=... (new). This launch" in third.shown
+    assert f"ftrain: already complete at step {steps}, so no step was trained;" in third.shown
+    assert "was trained; to start a new run, give another --run-dir\n" in third.shown
+    assert not re.search("resumes|resumed|continues", third.shown)
+    assert "the last launch: --lr=2 (new), --hub-token=... (new). The run in" in third.shown
     assert "hush" not in third.shown
     assert "seed=3 seeds nothing" in third.shown
     assert "goodput" not in third.shown

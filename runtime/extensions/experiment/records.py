@@ -62,7 +62,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         one = self.identity
         parts = [one.trainer or "Session", *(f"{key}={value}" for key, value in one.loop.items())]
         if one.output:
-            parts.append(f"output {os.path.basename(one.output)}")
+            parts.append(f"output {_distinct_part(one)}")
         text = f"trainer {self.number} ({', '.join(parts)})"
         return "".join(character if character.isprintable() else "?" for character in text)
 
@@ -73,6 +73,19 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     def at(self, step: int) -> str:
         """What the run's ``step`` is to this trainer."""
         return f"step {step - self.offset} of {self.name}"
+
+
+def _distinct_part(identity: Identity) -> str:
+    """The output path without the folders that it shares with the run directory.
+
+    Its last name is not enough: the jobs of a sweep write to ``0/checkpoints``, ``1/checkpoints``.
+    """
+    output = identity.output
+    if "://" in output:
+        return output
+    names = [name for name in identity.output_from_run.split("/") if name not in ("", ".", "..")]
+    part = "/".join(names) or os.path.basename(output)
+    return output if output == f"/{part}" else part
 
 
 def encode(records: Sequence[Record]) -> bytes:

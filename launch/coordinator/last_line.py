@@ -1,0 +1,45 @@
+"""The line that says how a launch has ended, and what the same command would do next."""
+
+from __future__ import annotations
+
+from ftrain.comms.job import JobSpec
+from ftrain.comms.membership.protocol.effects import EndJob
+from ftrain.comms.membership.protocol.records import EXIT_SAVED
+from ftrain.launch.common.earlier_run import new_run_advice
+from ftrain.launch.reporting.incidents import complete_at
+from ftrain.launch.reporting.summary import LaunchSummary
+
+
+def last_line(
+    job: JobSpec, end: EndJob, launch: LaunchSummary, *, saved: bool, paused: bool, unsound: str
+) -> str:
+    """The line for the terminal.
+
+    Args:
+        saved: the run has a checkpoint.
+        paused: a trainer has stopped below its limit.
+        unsound: what to add if the next launch will pass over that checkpoint.
+    """
+    account = launch.account
+    if not end.exit_code and (step := complete_at(account)):
+        # The script may have gone on to evaluate or export, so only training is spoken of.
+        where = f"step {step} of the trainer" if account.step_offset else f"step {step}"
+        return f"ftrain: already complete at {where}, so no step was trained; {new_run_advice(job)}"
+    return f"ftrain: {end.reason}{unsound or _advice(job, end, launch, saved=saved, paused=paused)}"
+
+
+def _advice(job: JobSpec, end: EndJob, launch: LaunchSummary, *, saved: bool, paused: bool) -> str:
+    if (stopped := launch.account.diagnosis.learning_stopped_at) is not None:
+        return f", but nothing was learned since step {stopped}: roll the run back"
+    if not end.exit_code and paused:
+        return ", but the trainer has only paused: the same command continues the run"
+    if not end.exit_code and launch.account.only_restored:
+        return f", but no step was trained; {new_run_advice(job)}"
+    if end.exit_code != EXIT_SAVED:
+        return ""
+    if saved:
+        told = "the next launch" in end.reason or launch.restart_obstacles
+        return "" if told else "; the same command resumes from there"
+    if job.config.launch.resume_from:
+        return "; the same command resumes from the script's newest checkpoint"
+    return ""

@@ -1,0 +1,165 @@
+"""What the launcher says about a run that an earlier launch or trainer has worked on."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from ftrain.comms.membership.protocol.effects import EndJob
+from ftrain.comms.protocol.messages import (
+    Formation,
+    NodeReport,
+    NodeState,
+    RestoreLevel,
+    RestorePlan,
+    Updates,
+    VersionId,
+)
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.console import progress_text
+from ftrain.launch.common.events import FormationEvent, RunningEvent
+from ftrain.launch.coordinator.last_line import last_line
+from ftrain.launch.coordinator.progress import Progress
+from ftrain.launch.reporting.incidents import ResumeRecord
+from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
+from ftrain.launch.reporting.status import PastStatus, RunStatus, SavedStatus, status_text
+from ftrain.launch.reporting.summary import RunSummary
+from ftrain.launch.reporting.trainers import TrainerStatus
+from ftrain.runtime.extensions.experiment.records import Identity, Record
+
+JOB = SimpleNamespace(config=FtrainConfig(), run_dir="/run")
+DONE = "every rank is done"
+NEW_RUN = "no step was trained; to start a new run, give another --run-dir"
+
+
+def report(step, node=0, **updates):
+    state = NodeState.RUNNING
+    return NodeReport(node, 1, 1, 1, state, 1, "", "", step=step, updates=Updates(**updates))
+
+
+def launch_of(restored, *reports):
+    """A launch whose generations have ``restored`` these steps, after a node's ``reports``."""
+    events = [RunningEvent(launch="a", wall_s=1, first_step=restored[0])]
+    for restarts, step in enumerate(restored):
+        plan = RestorePlan(RestoreLevel.DURABLE, VersionId(1, step))
+        formation = Formation(2 + restarts, (), "", 0, plan, restarts=restarts)
+        events.append(FormationEvent(formation=formation))
+    launch = RunSummary.of(events).latest
+    progress = Progress(launch.account)
+    for one in reports:
+        progress.hear(one)
+        progress.notice([one], 0)
+    return launch
+
+
+def ending(launch, code=0, *, paused=False):
+    return last_line(JOB, EndJob(code, DONE), launch, saved=True, paused=paused, unsound="")
+
+
+@pytest.mark.parametrize(
+    ("restored", "last", "said"),
+    [
+        ([48], report(48, step_offset=0, complete=True), "already complete at step 48, so "),
+        ([48, 48], report(48, step_offset=0, complete=True), "already complete at step 48, so "),
+        (
+            [96],
+            report(96, step_offset=56, complete=True),
+            "already complete at step 40 of the trainer, so ",
+        ),
+        ([20], report(20, step_offset=0), f"{DONE}, but "),  # the script has only evaluated
+    ],
+)
+def test_a_launch_without_a_step_says_so(restored, last, said):
+    assert ending(launch_of(restored, last)) == f"ftrain: {said}{NEW_RUN}"
+
+
+@pytest.mark.parametrize(
+    ("restored", "last"),
+    [
+        ([48], report(96, step_offset=48)),  # another experiment
+        ([48], report(56, step_offset=48, complete=True)),  # the last of its trainers had finished
+        ([20, 48], report(48, step_offset=0, complete=True)),  # restarted after its last step
+        ([48, 40], report(48, step_offset=0)),  # it went back to an older checkpoint
+        ([48], report(48)),  # the script has created no Session
+    ],
+)
+def test_a_launch_that_may_have_trained_is_not_called_idle(restored, last):
+    assert ending(launch_of(restored, last)) == f"ftrain: {DONE}"
+
+
+def test_a_pause_or_a_stop_before_the_first_step_advises_no_new_run():
+    launch = launch_of([20], report(20, step_offset=0))
+    assert ending(launch, paused=True).endswith("only paused: the same command continues the run")
+    assert ending(launch, 75).endswith("; the same command resumes from there")
+
+
+def test_a_finished_state_is_restored_and_not_resumed():
+    assert ResumeRecord(48, 2, complete=True).line == "step 48: restored."
+    assert ResumeRecord(20, 2).line == "step 20: resumed."
+
+
+@pytest.mark.parametrize(
+    ("restored", "offset", "steps"),
+    [
+        (48, 48, "48 (48 in this launch)"),
+        (60, 48, "48 (36 in this launch)"),
+        (0, 64, "32 of the last trainer (96 in this launch)"),
+    ],
+)
+def test_the_summary_counts_the_trainers_own_steps(restored, offset, steps):
+    restarting = report(96)  # it knows no offset yet
+    rows = launch_of([restored], report(90, step_offset=offset), restarting).account.rows(9, 0)
+    assert (rows["steps"], rows["steps of the run"]) == (steps, "96, as checkpoints are numbered")
+
+
+def test_the_first_trainers_summary_has_one_count():
+    rows = launch_of([20], report(48, step_offset=0)).account.rows(9, 0)
+    assert rows["steps"] == "48 (28 in this launch)"
+    assert "steps of the run" not in rows
+
+
+def test_the_progress_line_takes_step_and_offset_from_the_same_node():
+    progress = Progress(launch_of([0]).account)
+    progress.total_steps = 96
+    notice = progress.notice([report(96, 0, step_offset=96), report(95, 1, step_offset=48)], 0)
+    assert progress_text(notice.text, notice.data) == "step 47/48 (step 95 of the run)"
+    assert (notice.data["step"], notice.data["total_steps"]) == (95, 96)
+
+
+def test_status_counts_the_trainers_own_steps_and_the_runs_checkpoints():
+    trainers = (
+        TrainerStatus(1, "trainer 1", "", 0, 48, True, 48),
+        TrainerStatus(2, "trainer 2", "", 48, -1, False, -1, step_offset=48),
+    )
+    rank = RankStatus(0, 7, "step", 0.0, 58, 96, None, 0.0, 57, step_offset=48)
+    nodes = (NodeStatus(0, 1, 1, 5, 6, 8, (rank,)),)
+    live = RunStatus("a", "train.py", 1, True, nodes, saved=SavedStatus(55), trainers=trainers)
+    _, saved, _, row, *_ = status_text(live, single_job=True).splitlines()
+    assert saved.startswith("checkpoint: step 55 of the run,")
+    assert row.split()[-2:] == ["10/48", "9"]
+    for step, said in (
+        (58, "10 steps completed by trainer 2"),
+        (48, "48 steps completed by trainer 1"),
+    ):
+        over = replace(live, running=False, past=PastStatus(75, step, step, ""))
+        text = status_text(over, single_job=True)
+        assert f"; {said}; newest checkpoint at step {step} of the run;" in text
+
+
+@pytest.mark.parametrize(
+    ("output", "from_run", "shown"),
+    [
+        ("/project/out", "../../out", "out"),
+        (
+            "/project/multirun/1/checkpoints",
+            "../../multirun/1/checkpoints",
+            "multirun/1/checkpoints",
+        ),
+        ("/home/project", "../..", "project"),
+        ("/data/out", "../../../data/out", "/data/out"),
+        ("s3://bucket/1/out", "s3://bucket/1/out", "s3://bucket/1/out"),
+    ],
+)
+def test_a_trainer_is_named_by_the_distinct_part_of_its_output_path(output, from_run, shown):
+    identity = Identity(trainer="Trainer", output=output, output_from_run=from_run)
+    assert Record(identity=identity).name == f"trainer 1 (Trainer, output {shown})"
