@@ -363,6 +363,8 @@ class RankGroup:
         medians = [page[Word.STEP_MEDIAN_NS] for page in pages]
         median_ns = statistics.median(medians)
         keep_step = min(page[Word.KEEP_STEP] for page in pages)
+        # Only a step shows that a run goes on: its end may follow from the data, or be refused.
+        resumed = min(page[Word.RESUMED] if page[Word.STEP_BEGAN_NS] else 0 for page in pages)
         return Progress(
             step=min(steps),
             step_max=max(steps),
@@ -372,7 +374,7 @@ class RankGroup:
             step_s=median_ns / _SECOND_NS,
             total_steps=pages[0][Word.TOTAL_STEPS],
             save_step=min(page[Word.SAVE_STEP] for page in pages),
-            resumed_offset=min(page[Word.RESUMED] for page in pages) - 1,
+            resumed_offset=resumed - 1,
             keep=VersionId(pages[0][Word.KEEP_EPOCH], keep_step) if keep_step else None,
         )
 

@@ -997,6 +997,7 @@ class Coordinator:
             record = replace(record, healed_step=0, own_checkpoint_step=own_step)
         cause = self._names.close_incident(record.cause)
         record = replace(record, cause=cause, hardware=self._hardware.close_incident())
+        record = replace(record, step_offset=self._account.step_offset or 0)
         self._incident_reported_ns = 0
         nodes = [place.node for place in incident.formation.places]
         self._incidents.add(self._last_step.annotate(record), nodes)

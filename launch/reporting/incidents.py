@@ -86,6 +86,7 @@ class IncidentRecord:
     hardware: tuple[str, ...] = ()  # findings on any node, at the failure or during the recovery
     script_start: str = ""  # without a Session loop: "resumed", "started_over" or "unknown"
     timed_out: bool = False  # it was planned, but no step ended in time to be saved
+    step_offset: int = 0  # the run's step minus that of the trainer which has gone on
 
     @property
     def line(self) -> str:
@@ -115,6 +116,9 @@ class IncidentRecord:
         )
         healed = self.healed_step
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
+        version = None if self.restore.in_memory else self.restore.version
+        if version is not None and 0 < self.step_offset == version.step:
+            source = "from the trainer's beginning"  # the checkpoint is the previous trainer's
         if self.own_checkpoint_step:
             source = f"from the script's own checkpoint of step {self.own_checkpoint_step}"
         how = "Rolled back in place" if self.in_place else "Restarted"

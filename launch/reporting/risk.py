@@ -35,10 +35,11 @@ class Risk:
         steps = max(0, step - at)
         return cls(steps, steps * step_s, source, at)
 
-    def text(self) -> str:
+    def text(self, *, several_trainers: bool = False) -> str:
         """``7 steps (3.5 s), back to the snapshot of step 120``."""
         name = _COPY_NAMES.get(self.source)
-        where = f"the {name} of step {self.source_step}" if name else "the beginning"
+        whose = " of the run" * several_trainers
+        where = f"the {name} of step {self.source_step}{whose}" if name else "the beginning"
         took = f" ({duration_text(self.seconds)})" if self.seconds else ""
         return f"{count_text(self.steps, 'step')}{took}, back to {where}"
 
@@ -54,7 +55,7 @@ class ProtectionStatus:
     in_fleet: bool = False  # another replica group may have a newer state
     checkpoint_every_s: float | None = None  # once the default has followed the write time
 
-    def lines(self) -> list[str]:
+    def lines(self, *, several_trainers: bool = False) -> list[str]:
         """The costs and risks as lines for the terminal."""
         lines = [schedule_text(self.schedule)] if self.schedule else []
         if self.checkpoint_every_s:
@@ -64,7 +65,8 @@ class ProtectionStatus:
             lines.append(f"protection has taken {duration_text(self.lost_s)} of this launch")
         for what, risk in (("rank", self.rank_loss), ("node", self.node_loss)):
             if risk is not None:
-                lines.append(f"losing a {what} now costs {risk.text()}")
+                cost = risk.text(several_trainers=several_trainers)
+                lines.append(f"losing a {what} now costs {cost}")
         if self.in_fleet and (self.rank_loss or self.node_loss):
             lines.append("(only if no other replica group is left to take the state from)")
         return lines

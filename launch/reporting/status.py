@@ -473,9 +473,11 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         if reason and (past.exit_code or status.diagnosis.numerics) and not unknown:
             text += f"\nlast message: {reason}"
         return head + text + findings
-    if line := saved_text(status.saved, several_trainers=bool(status.trainers)):
+    several = bool(status.trainers)
+    if line := saved_text(status.saved, several_trainers=several):
         head += f"{line}\n"
-    lines = (table_text(list(_rows(status))), *_node_lines(status), *status.protection.lines())
+    protection = status.protection.lines(several_trainers=several)
+    lines = (table_text(list(_rows(status))), *_node_lines(status), *protection)
     return head + "\n".join(lines) + findings + waits
 
 

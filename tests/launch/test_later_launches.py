@@ -22,6 +22,7 @@ from ftrain.launch.coordinator.last_line import last_line
 from ftrain.launch.coordinator.progress import Progress
 from ftrain.launch.reporting.incidents import ResumeRecord
 from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
+from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.status import PastStatus, RunStatus, SavedStatus, status_text
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.launch.reporting.trainers import TrainerStatus
@@ -134,8 +135,10 @@ def test_status_counts_the_trainers_own_steps_and_the_runs_checkpoints():
     rank = RankStatus(0, 7, "step", 0.0, 58, 96, None, 0.0, 57, step_offset=48)
     nodes = (NodeStatus(0, 1, 1, 5, 6, 8, (rank,)),)
     live = RunStatus("a", "train.py", 1, True, nodes, saved=SavedStatus(55), trainers=trainers)
-    _, saved, _, row, *_ = status_text(live, single_job=True).splitlines()
+    live = replace(live, protection=ProtectionStatus(rank_loss=Risk(1, 0, "memory", 57)))
+    _, saved, _, row, risk, *_ = status_text(live, single_job=True).splitlines()
     assert saved.startswith("checkpoint: step 55 of the run,")
+    assert risk.endswith("back to the snapshot of step 57 of the run")
     assert row.split()[-2:] == ["10/48", "9"]
     for step, said in (
         (58, "10 steps completed by trainer 2"),
