@@ -36,6 +36,7 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.reporting.diagnosis import hardware_text
+from ftrain.launch.reporting.summary import Account
 from ftrain.recovery.protocol.restart_check import alarm
 
 _SECOND_NS = 1_000_000_000
@@ -85,6 +86,7 @@ class IncidentRecord:
     hardware: tuple[str, ...] = ()  # findings on any node, at the failure or during the recovery
     script_start: str = ""  # without a Session loop: "resumed", "started_over" or "unknown"
     timed_out: bool = False  # it was planned, but no step ended in time to be saved
+    step_offset: int = 0  # the run's step minus that of the trainer which has gone on
 
     @property
     def line(self) -> str:
@@ -114,6 +116,9 @@ class IncidentRecord:
         )
         healed = self.healed_step
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
+        version = None if self.restore.in_memory else self.restore.version
+        if version is not None and 0 < self.step_offset == version.step:
+            source = "from the trainer's beginning"  # the checkpoint is the previous trainer's
         if self.own_checkpoint_step:
             source = f"from the script's own checkpoint of step {self.own_checkpoint_step}"
         how = "Rolled back in place" if self.in_place else "Restarted"
@@ -156,14 +161,16 @@ class ResumeRecord:
     step: int
     new_epoch: int
     check: RestartCheck | None = None  # None: it is not known yet
+    complete: bool = False  # the state has no step left
 
     @property
     def line(self) -> str:
         """The resume in one line for the terminal."""
+        text = f"step {self.step}: {'restored' if self.complete else 'resumed'}."
         if (check := self.check) is None:
-            return f"step {self.step}: resumed."
+            return text
         caveat = f" {check.remedy}." * bool(check.remedy and check.outcome != CheckOutcome.DIFFERS)
-        return f"step {self.step}: resumed. Check: {check.outcome} ({check.reason}).{caveat}"
+        return f"{text} Check: {check.outcome} ({check.reason}).{caveat}"
 
     @property
     def warning(self) -> str:
@@ -368,12 +375,11 @@ def begins(restore: RestorePlan, published: VersionKey | None = None) -> str:
     return f"found the checkpoint of step {restore.version.step}"  # the script may not use it
 
 
-def complete_at(hard: MembershipHard, total_steps: int) -> int:
-    """The last step, when the launch found it done already; 0 when there was something to do."""
-    version = hard.formation.restore.version if hard.formation is not None else None
-    if version is None or hard.formations > 1 or not 0 < total_steps <= version.step:
+def complete_at(account: Account) -> int:
+    """The last step of the Session or trainer, if the launch found it done already; else 0."""
+    if not (account.only_restored and account.complete):
         return 0
-    return version.step
+    return account.step - (account.step_offset or 0)
 
 
 def _source(restore: RestorePlan) -> str:
