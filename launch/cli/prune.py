@@ -7,10 +7,12 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore, find_version
 from ftrain.comms.errors import UsageError
-from ftrain.launch.common.checkpoint_location import open_place
+from ftrain.launch.common.checkpoint_location import open_place, store_text
+from ftrain.launch.common.copied_runs import check_change
 from ftrain.launch.common.formatting import size_text
 
 
@@ -33,7 +35,8 @@ def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
 
     Raises:
         UsageError: there is nothing to do, or a step is unknown.
-        RunDirectoryError: something can't be deleted, or there is no version.
+        RunDirectoryError: something can't be deleted, there is no version, or ``place`` is a copy
+            of the run that they belong to.
         ObjectStoreError: the store can't be used.
     """
     if request.keep_last is None and not (request.pin or request.unpin or request.marked):
@@ -41,6 +44,8 @@ def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
     if request.keep_last is None and request.keep_every:
         raise UsageError("--keep-every is what to keep besides --keep-last: give that as well")
     with open_place(place) as store:
+        if isinstance(store, DurableStore) and not request.dry_run:
+            check_change(place, store.directory)
         return _prune(store, request, as_json=as_json)
 
 
@@ -57,8 +62,10 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     if doomed and not request.dry_run:
         store.remove(doomed)
     kept = [version.step for version in survey.versions if version not in doomed]
+    where = store_text(store)
     if as_json:
         told = {
+            "places": [where],
             "dry_run": request.dry_run,
             "removed": [{"step": v.step, "fence": v.fence, "bytes": v.nbytes} for v in doomed],
             "kept": kept,
@@ -67,6 +74,7 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
         print(json.dumps(told, indent=2))
         return 0
     would = "would be deleted" if request.dry_run else "deleted"
+    print(f"checkpoints in {where}:")
     for version in doomed:
         print(f"step {version.step} {would}: {size_text(version.nbytes)}")
     if request.keep_last is not None or request.marked:

@@ -19,7 +19,8 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import Skip
-from ftrain.launch.common.checkpoint_location import copies_of, is_address, open_place
+from ftrain.launch.common.checkpoint_location import copies_of, is_address, open_place, store_text
+from ftrain.launch.common.copied_runs import check_change, remote_conflict
 from ftrain.runtime.extensions.trackers.history import forget_logged_values
 
 _RANGE = re.compile(r"([0-9]{1,18}):([0-9]{1,18})")
@@ -36,16 +37,21 @@ def rollback(
 
     Raises:
         UsageError: there is not exactly one sound checkpoint of that step, or a range is wrong.
-        RunDirectoryError: the job is running, or the directory can't be written.
+        RunDirectoryError: the job is running, the directory can't be written, or ``place`` is a
+            copy of the run that it belongs to.
         ObjectStoreError: ``place`` is a store that can't be used.
     """
     skips = [_parse_skip(text, step) for text in ranges]
     with ExitStack() as stack:
         store = stack.enter_context(open_place(place))
         if isinstance(store, DurableStore):
+            check_change(place, store.directory)
             _hold(stack, Path(place), store)
         stores, surveys, notes = [store], [store.survey()], []
-        if copies := copies_of(place):
+        copies = copies_of(place)
+        if copies and (conflict := remote_conflict(Path(place), copies)):
+            notes.append(f"{conflict}; they are left as they are")
+        elif copies:
             try:
                 remote = stack.enter_context(open_place(copies))
                 survey = remote.survey()
@@ -69,16 +75,23 @@ def rollback(
             notes.append(f"step {step} was downloaded from {source.name}")
         store.add_marks(marks)
         forget_logged_values(Path(place))
-        notes += _copy_marks(marks, stores[1:])
+        failures = _copy_marks(marks, stores[1:])
+        places = [store_text(one) for one in ([store] if failures else stores)]
     assert marks.rollback is not None
     aside = sorted({version.step for version in history if not marks.rollback.shows(version)})
     newest = max((version.key for one in surveys for version in one.versions), default=target.key)
     dropped = [skip for skip in before.skips_from(step) if skip not in skips]
     return {
+        "places": places,
         "step": step,
         "set_aside": aside,
         "skips": [[skip.step, skip.step + skip.count] for skip in skips],
-        "text": [*_describe(place, step, aside, newest, skips, dropped), *notes],
+        "text": [
+            f"rolled back the checkpoints in {' and '.join(places)}",
+            *_describe(place, step, aside, newest, skips, dropped),
+            *notes,
+            *failures,
+        ],
     }
 
 

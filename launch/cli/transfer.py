@@ -13,6 +13,7 @@ from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.paths import require_local_path
 from ftrain.launch.common.checkpoint_location import is_address, new_place, open_place
+from ftrain.launch.common.copied_runs import check_change
 from ftrain.launch.common.formatting import parse_size, progress_bar, size_text
 
 if TYPE_CHECKING:
@@ -136,6 +137,7 @@ def import_version(path: str, place: str, kind: str, *, model: str, dtype: str) 
     _refuse_address("PATH", path)
     store = new_place(place)
     require_local_path("RUN", place)
+    check_change(place, store.directory)
     from ftrain.runtime.integrations.interop.importing import import_model
 
     if kind == "safetensors":

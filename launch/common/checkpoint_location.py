@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ftrain.checkpoint.storage.directory import numbered
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import VersionStore
-from ftrain.comms.errors import RunDirectoryError, UsageError
+from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
 from ftrain.comms.job import read_job
 from ftrain.launch.common.run_directory import group_directories
 
@@ -80,12 +81,33 @@ def versions_folder(run: Path) -> Path:
     """Where the versions of a run are that was launched; ``RunDirectoryError``.
 
     ``job.json`` names it as it was at the launch.  In a run's directory that was moved or copied
-    since they are those beside it: at the old place may be another run's by now.
+    since they are those beside it: at the old place may be another run's by now.  That includes a
+    ``checkpoint.dir`` outside it that was moved, copied or mounted along with it.
     """
     job = read_job(run / "job.json")
     named = Path(job.config.checkpoint.dir or Path(job.run_dir, _CHECKPOINTS))
-    inside = named.is_relative_to(job.run_dir)
-    return run / named.relative_to(job.run_dir) if inside else named
+    if named.is_relative_to(job.run_dir):
+        return run / named.relative_to(job.run_dir)
+    was_copied = os.path.exists(f"{job.run_dir}/job.json") and not is_same_path(run, job.run_dir)
+    if was_copied or not os.path.isdir(named):
+        beside = Path(os.path.normpath(run.resolve() / os.path.relpath(named, job.run_dir)))
+        with suppress(FtrainError, OSError):  # something else is there
+            if any(file.run_id == job.run_id for file in DurableStore(beside).fence_files()):
+                return beside
+    return named
+
+
+def is_same_path(one: str | Path, other: str | Path) -> bool:
+    """Whether both exist and lead to the same file, also through links and bind mounts."""
+    try:
+        return os.path.samefile(one, other)
+    except OSError:
+        return False
+
+
+def store_text(store: VersionStore) -> str:
+    """The store for a message about a change: a directory's absolute path, without links."""
+    return str(store.directory.resolve()) if isinstance(store, DurableStore) else store.name
 
 
 def copies_of(text: str) -> str:
@@ -114,7 +136,7 @@ def _directory(text: str) -> DurableStore:
     if launched:
         raise RunDirectoryError(
             f"{text} is a run without checkpoints: there are none in {folders[0]} (yet, or "
-            "because of checkpoint=off)"
+            "because of checkpoint=off); if they were moved, name their directory"
         )
     if groups := group_directories(path):
         raise RunDirectoryError(f"{text} has checkpoints for each replica group: say {groups[0]}")

@@ -31,6 +31,7 @@ class RunRecord:
     script: str  # absolute path of the script or module
     digest: str  # of its source at the newest launch
     world_size: int
+    former_paths: tuple[str, ...] = ()  # where it was launched before it was moved or copied
 
 
 class RunDirectory:
@@ -60,7 +61,15 @@ class RunDirectory:
 
     def adopt(self, run_id: str) -> None:
         """Take the id of the run whose checkpoints were put here; raises RunDirectoryError."""
-        self.record = replace(self.record, run_id=run_id)
+        self._store(replace(self.record, run_id=run_id))
+
+    def add_former_path(self, path: str) -> None:
+        """Record where the run came from, which ``job.json`` forgets; raises RunDirectoryError."""
+        if path not in self.record.former_paths:
+            self._store(replace(self.record, former_paths=(*self.record.former_paths, path)))
+
+    def _store(self, record: RunRecord) -> None:
+        self.record = record
         try:
             _write(self.path, self.record)
         except OSError as error:
@@ -252,9 +261,7 @@ def _settle(
     if found.world_size != world_size:
         ranks = count_text(found.world_size, "rank")
         notes.append(f"{path} was saved by {ranks}: resharding to {world_size}")
-    record = RunRecord(
-        run_id=found.run_id, script=script.path, digest=script.digest, world_size=world_size
-    )
+    record = replace(found, script=script.path, digest=script.digest, world_size=world_size)
     return record, tuple(notes)
 
 

@@ -56,6 +56,7 @@ from ftrain.configs.schema import (
     public_name,
 )
 from ftrain.launch.common.console import Console
+from ftrain.launch.common.copied_runs import check_launch, former_path
 from ftrain.launch.common.devices import virtual_device
 from ftrain.launch.common.earlier_run import changed_arguments
 from ftrain.launch.common.events import write_event
@@ -212,11 +213,8 @@ def _launch_job(
         first=place.first if etcd else None,
     )
     stack.callback(directory.close)
-    if config.checkpoint.enabled and place.first:
-        check_versions_directory(_checkpoint_dir(config, directory))
-        directory.hold_versions(_checkpoint_dir(config, directory))
-    if config.checkpoint.remote and place.first:
-        asyncio.run(_fetch(config, directory))
+    if place.first:
+        _open_checkpoints(config, directory)
     job = _job(request, script, config, directory, secret or secrets.token_hex(32), listener)
     if place.first:
         notes += changed_arguments(job)
@@ -234,6 +232,19 @@ def _launch_job(
     return in_own_process(
         lambda: asyncio.run(_run(job, directory, listener, notes, metrics, leader))
     )
+
+
+def _open_checkpoints(config: FtrainConfig, directory: RunDirectory) -> None:
+    """Check that the run may use its checkpoints, lock them, and download any newer one."""
+    folder = _checkpoint_dir(config, directory)
+    check_launch(directory.path, folder, config)
+    if path := former_path(directory.path):
+        directory.add_former_path(path)
+    if config.checkpoint.enabled:
+        check_versions_directory(folder)
+        directory.hold_versions(folder)
+    if config.checkpoint.remote:
+        asyncio.run(_fetch(config, directory))
 
 
 def _handoff_notes(config: FtrainConfig, *, first: bool) -> Iterator[str]:
