@@ -116,6 +116,18 @@ def test_a_run_resumes_with_its_kept_values_seed_and_skips(stored, tmp_path):
         assert others == [38 * stored_job.BATCH_SIZE, steps, [38 * (1 + rank)] * 2, 38]
 
 
+@each_stored("session", "frozen", "kept")
+def test_a_copy_of_a_stored_run_does_not_change_its_checkpoints(stored, tmp_path, capsys):
+    unpack(stored, tmp_path)
+    run = tmp_path / "run"
+    (run / "checkpoints").rename(tmp_path / "store")
+    (run / "checkpoints").symlink_to(tmp_path / "store")
+    copy = shutil.copytree(run, tmp_path / "copy", symlinks=True)
+    assert main(["checkpoints", "prune", str(copy), "--keep-last=1"]) == 2
+    assert f"belong to the run in {run}" in capsys.readouterr().err
+    assert str(tmp_path / "store") in cli(capsys, "checkpoints", "prune", run, "--keep-last=1")
+
+
 @pytest.mark.end_to_end
 @each_stored("unsaved")
 def test_a_stored_inventory_names_the_lost_value_and_no_other(stored, tmp_path):
