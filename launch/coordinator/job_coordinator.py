@@ -666,7 +666,7 @@ class Coordinator:
             self._incidents.expect_resume(formation)
         else:  # only now: the nodes have sent their last results when they stopped
             self._incidents.flush("another failure came first")
-        if formation.restarts == 0:
+        if formation.restarts == 0 and not self._machine.hard.new_starts:
             where, start = self._job.run_dir, begins(restore, self._recovery.state.published)
             if formation.own_checkpoint is not None and restore.version is None:
                 start = "starts from the script's own checkpoint"

@@ -45,7 +45,7 @@ def describe_huggingface(call: TrainerCall, trainer: Any) -> None:
     """Before ``train()``, which changes some of its arguments."""
     args = trainer.args
     call.selects = bool(args.load_best_model_at_end or args.metric_for_best_model)
-    found = Description(call.output, selects=call.selects, reads_code=False)
+    found = Description(call.output, selects=call.selects, shows_text=True, reads_code=False)
     given = found.settings_of(args)
     found.add_all("", {name: one for name, one in given.items() if name not in COMPARED_APART})
     if (deepspeed := getattr(args, "hf_deepspeed_config", None)) is not None:
@@ -62,7 +62,7 @@ def describe_lightning(call: TrainerCall, trainer: Any, model: Any, package: str
     """Before ``fit()`` sets the model up."""
     best = [one for one in callbacks_of(trainer, "ModelCheckpoint") if one.monitor]
     call.selects = bool(best or callbacks_of(trainer, "EarlyStopping"))
-    found = Description(call.output, selects=call.selects, reads_code=False)
+    found = Description(call.output, selects=call.selects, shows_text=True, reads_code=False)
     found.add_all("", _lightning_arguments(trainer, sys.modules[package].Trainer))
     found.add("the best checkpoint's metric", [f"{one.mode} {one.monitor}" for one in best])
     found.add_all("hparams.", getattr(model, "hparams", {}))
@@ -105,7 +105,7 @@ def parts_of_lightning(trainer: Any) -> dict[str, Any]:
 
 
 def _callbacks(callbacks: Iterable[Any]) -> dict[str, Any]:
-    """Those that may do more than log and save, by the names of their classes."""
+    """The callbacks that may do more than log and save, by the names of their classes."""
     found: dict[str, Any] = {}
     counts: Counter[str] = Counter()
     for callback in callbacks:

@@ -30,13 +30,18 @@ CHANGES = {
     "rate": {"rate": 0.001},
     "rate, overridden": {"rate": 0.001, "config": ["checkpoint.override_hyperparameters=true"]},
     "clipping": {"clipping": 0.01},
+    "alpha": {"alpha": 64},
+    "logging": {"logging_steps": 3},
     "seed": {"seed": 1},
     "output": {"out": "b"},
+    "output, rate": {"out": "b", "rate": 0.001},
     "batch": {"batch": 8},
     "batch, accumulated": {"batch": 2, "accumulation": 2},
     "smaller batch": {"batch": 2},
     "batch, max_steps": {"batch": 8, "max_steps": 12},
     "epochs": {"epochs": 3},
+    "fewer epochs": {"epochs": 1},
+    "rate, epochs": {"rate": 0.001, "epochs": 3},
 }
 BASES = Path.cwd()
 MODEL = {"vocab_size": 50, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 8}
@@ -64,7 +69,8 @@ def train(base, data, rate, seed, out, batch, epochs, attach=True, stop_at=0, co
     pretrained = transformers.GPT2LMHeadModel.from_pretrained
     model = new_base() if base is None else pretrained(BASES / f"base{base}")
     transformers.set_seed(seed)
-    lora = peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True)
+    alpha = more.get("alpha", 8)
+    lora = peft.LoraConfig(r=2, lora_alpha=alpha, target_modules=["c_attn"], fan_in_fan_out=True)
     model = peft.get_peft_model(model, lora)
     tokens = torch.randint(50, (32, 8), generator=torch.Generator().manual_seed(data)).tolist()
     arguments = transformers.TrainingArguments(
@@ -76,6 +82,7 @@ def train(base, data, rate, seed, out, batch, epochs, attach=True, stop_at=0, co
         learning_rate=rate,
         lr_scheduler_type="constant",
         max_grad_norm=more.get("clipping", 1.0),
+        logging_steps=more.get("logging_steps", 500),
         seed=seed,
         use_cpu=True,
         report_to="none",
@@ -126,6 +133,10 @@ outcomes = {"stopped": run(Path("unfinished"), stop_at=8), "plain": {}}
 outcomes |= {"finished": all_changes("finished"), "unfinished": all_changes("unfinished")}
 outcomes["after all"] = run(Path("unfinished, batch"), **CHANGES["batch, max_steps"])
 outcomes["back again"] = run(Path("finished, data"))
-for name in ("nothing", "base", "data", "rate", "clipping", "seed", "output", "epochs"):
+outcomes["first again"] = run(Path("unfinished, output, rate"))
+unchecked = CHANGES["base, unchecked"]["config"]
+outcomes["alpha, unchecked"] = run(Path("unfinished, alpha"), alpha=64, config=unchecked)
+limits = "epochs", "fewer epochs", "rate, epochs", "batch", "batch, accumulated"
+for name in ("nothing", "base", "data", "rate", "clipping", "alpha", "seed", "output", *limits):
     outcomes["plain"][name] = run(Path("plain"), attach=False, **CHANGES[name])
 Path("outcomes.json").write_text(json.dumps(outcomes))

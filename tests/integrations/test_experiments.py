@@ -12,6 +12,7 @@ from framework_runs import FRAMEWORKS, HERE, libraries_for, start_python
 from launch_checks import ANY_CHECKS
 from launching import FTRAIN, Launch, launched
 from s3_server import free_port
+from tracker_readers import wandb_runs
 
 from ftrain.launch.reporting.status import read_status
 
@@ -31,20 +32,24 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
     check_finished(outcomes["finished"], plain)
     check_unfinished(outcomes["unfinished"], plain, outcomes["stopped"]["samples"])
     assert outcomes["after all"]["steps"] == [9, 10, 11, 12]  # the remedy works after the warning
+    first = outcomes["first again"]  # it was stopped, and then another experiment has trained
+    assert (first["digest"], first["steps"][0]) == (plain["nothing"], 9)
+    assert outcomes["alpha, unchecked"]["steps"][0] == 9
     again = outcomes["back again"]  # the first experiment's result was kept beside the second's
     assert (again["digest"], again["steps"]) == (plain["nothing"], [])
 
 
 def check_finished(runs, plain):
-    for name in ("base", "data", "rate", "clipping", "seed", "output"):  # as from scratch
+    edits = "rate", "clipping", "alpha", "batch", "batch, accumulated", "fewer epochs"
+    for name in ("base", "data", "seed", "output", "rate, epochs", *edits):  # as from scratch
         assert (runs[name]["digest"], runs[name]["steps"][0]) == (plain[name], 1), name
         assert "starts from its beginning" in runs[name]["shown"]
         assert "resumes" not in runs[name]["shown"]
-    for name in ("nothing", "random base", "base, unchecked", "batch", "smaller batch"):
+    for name in ("nothing", "random base", "base, unchecked", "logging"):
         assert (runs[name]["digest"], runs[name]["steps"]) == (plain["nothing"], []), name
     assert "differs" not in runs["nothing"]["shown"]
     assert "transformer.wte.weight" in runs["random base"]["shown"]
-    assert f"{KEPT}, although it differs from the saved run: the batch" in runs["batch"]["shown"]
+    assert "adapter.lora_alpha is 64, and was 8" in runs["alpha"]["shown"]
     assert (runs["epochs"]["digest"], runs["epochs"]["steps"][0]) == (plain["epochs"], 17)
 
 
@@ -53,7 +58,11 @@ def check_unfinished(runs, plain, earlier_samples):
     assert "the frozen weights model/base_model.model.transformer.wte.weight" in refused["refused"]
     assert "launch.disabled_features=[fingerprints]" in refused["refused"]
     assert not refused["steps"]
-    assert all(one["steps"][:1] == [9] for name, one in runs.items() if name != "batch")
+    assert "adapter.lora_alpha is 64, and was 8. The saved weights" in runs.pop("alpha")["refused"]
+    other = runs.pop("output, rate")
+    assert (other["digest"], other["steps"][0]) == (plain["rate"], 1)
+    ended = "batch", "fewer epochs"
+    assert all(one["steps"][:1] == [9] for name, one in runs.items() if name not in ended)
     for name in ("nothing", "random base", "base, unchecked", "rate", "output"):
         assert runs[name]["digest"] == plain["nothing"], name
     assert runs["epochs"]["digest"] == plain["epochs"]
@@ -62,6 +71,7 @@ def check_unfinished(runs, plain, earlier_samples):
         "data": "the dataset has changed",
         "rate": "with learning rate 0.01: set checkpoint.override_hyperparameters=true",
         "seed": f"{KEPT}, although it differs from the saved run: the seed is 1, and was 0",
+        "clipping": f"{KEPT}, although it differs from the saved run: max_grad_norm is 0.01",
         "output": f"{KEPT}, although it differs from the saved run: the output folder is",
         "batch": "end at epoch 1.00 of 2, without the other samples: keep ranks × batch size × "
         "accumulation at 4, or set max_steps=12",
@@ -72,7 +82,8 @@ def check_unfinished(runs, plain, earlier_samples):
     assert (runs["rate"]["rate"], runs["rate, overridden"]["rate"]) == (0.01, 0.001)
     for name in ("nothing", "batch, accumulated", "batch, max_steps"):
         assert Counter(earlier_samples + runs[name]["samples"]) == dict.fromkeys(range(32), 2)
-        assert not any(text in runs[name]["shown"] for text in ("warning", KEPT)), name
+        assert "warning" not in runs[name]["shown"], name
+    assert not any(KEPT in runs[name]["shown"] for name in ("nothing", "logging", "epochs"))
 
 
 def plain_folds(folder, *arguments):
@@ -235,3 +246,54 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
     assert weights(again) == weights(longer)
     assert "already complete at step 6 of the trainer, so no step was trained" in again
     assert "resumes" not in again
+
+
+def files_in(folder):
+    """TensorBoard's thread may still create an event file, without values, as the ranks end."""
+    files = (path for path in folder.rglob("*") if path.is_file() and "tfevents" not in path.name)
+    return {path: path.read_bytes() for path in files}
+
+
+@pytest.mark.end_to_end
+def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
+    tmp_path, warm_imports, monkeypatch
+):
+    def launch(name, lr, alpha, code=0):
+        arguments = f"+name={name}", f"+lr={lr}", f"+alpha={alpha}"
+        options = {"arguments": arguments, "checks": ANY_CHECKS}
+        with Launch(tmp_path, "--attach", "--nproc-per-node=2", **options) as found:
+            assert found.wait(240) == code
+        return found.shown
+
+    for name in ("CACHE", "CONFIG", "DATA"):
+        monkeypatch.setenv(f"WANDB_{name}_DIR", str(tmp_path / "home"))
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    shutil.copy(HERE / "hydra_job.py", tmp_path / "train.py")
+    with warm_imports(*libraries_for("lightning")):
+        with monkeypatch.context() as patch:
+            patch.setenv("STOP_AT", "3")
+            launch("a", 0.1, 1, code=75)
+        (first,) = tmp_path.glob("outputs/*/*")
+        before = files_in(first)
+
+        refused = launch("a", 0.1, 4, code=2)
+        assert "has trained something else: LoraLine.alpha is 4, and was 1" in refused
+        assert files_in(first) == before
+
+        anew = launch("b", 0.01, 1)
+        assert anew.count("the script starts again") == 1
+        assert "hparams.lr is 0.01, and was 0.1" in anew
+        assert "restarting" not in anew
+        assert "resume" not in anew
+        assert files_in(first) == before
+        (second,) = set(tmp_path.glob("outputs/*/*")) - {first}
+        finished = files_in(second)
+
+        resumed = launch("a", 0.1, 1)
+    assert "Check: exact" in resumed
+    assert files_in(second) == finished
+    assert set(tmp_path.glob("outputs/*/*")) == {first, second}
+    assert [(one / "result.txt").read_text()[0] for one in (first, second)] == ["a", "b"]
+    assert "+lr=0.01" in (second / ".hydra" / "overrides.yaml").read_text()
+    steps = [[row["step"] for row in rows] for rows in wandb_runs(tmp_path).values()]
+    assert steps == [list(range(1, 9))] * 2

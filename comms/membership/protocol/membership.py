@@ -1054,7 +1054,7 @@ class Membership:
     def _break(self, trouble: Trouble) -> None:
         self._hard, why = grant_new_start(self._hard, self._committed.newest, trouble)
         if why:
-            self._say("info", why, {"epoch": self._hard.epoch})
+            self._say("info", f"ftrain: {why}", {"epoch": self._hard.epoch})
             self._enter(Event.BROKEN, why)
             return
         cause = trouble.describe(self._places)

@@ -155,8 +155,9 @@ class MembershipHard:
 
     @property
     def restarts(self) -> int:
-        """Starts of the ranks in this launch, before the formation in hand."""
-        return self.formations - self.rollbacks
+        """Starts of the ranks in this launch, before the formation in hand.  A start that the
+        ranks have asked for takes the place of the one before it."""
+        return self.formations - self.rollbacks - self.new_starts
 
 
 def count_failure(

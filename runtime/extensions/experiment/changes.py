@@ -105,7 +105,7 @@ def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def changes_of(saved: Identity, now: Identity, situation: Situation = Situation()) -> Changes:
+def changes_of(saved: Identity, now: Identity, situation: Situation | None = None) -> Changes:
     """How ``now`` differs from ``saved``, weights aside.  Settings may follow the world size."""
     same_size, both_trainers = saved.world_size == now.world_size, saved.trainer and now.trainer
     is_other_model = same_size and now.topology and saved.topology != now.topology
@@ -114,7 +114,7 @@ def changes_of(saved: Identity, now: Identity, situation: Situation = Situation(
     )
     found: list[Difference] = []
     if saved.configuration and now.configuration:
-        circumstances = circumstances_of(saved, now, situation)
+        circumstances = circumstances_of(saved, now, situation or Situation())
         found = differences(saved.configuration, now.configuration, circumstances)
         settings = listed(found)
     else:
@@ -134,7 +134,7 @@ def changes_of(saved: Identity, now: Identity, situation: Situation = Situation(
 
 
 def circumstances_of(saved: Identity, now: Identity, situation: Situation) -> Circumstances:
-    """What may explain other settings.  A program that skips trainers has other ones in a restart."""
+    """What may explain other settings.  In a restart, a program may have skipped a trainer."""
     return Circumstances(
         growth=now.world_size / saved.world_size if saved.world_size else 1.0,
         other_limit=saved.limits != now.limits,

@@ -48,7 +48,7 @@ _DEPTH_MAX = 6
 _KEYS_MAX = 512  # of a mapping or an object, with a name for each
 _ITEMS_MAX = 16  # of a sequence, likewise
 _SAMPLE_MAX = 1024  # of a larger one, for its digest
-_SHOWN_MAX = 28  # characters; a longer text may be a secret, and is stored as a digest
+_SHOWN_MAX = 28  # characters
 _CLOCK_DISTANCE_S = 30 * 24 * 3600
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
 _DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
@@ -75,6 +75,8 @@ class Description:
         output: the trainer's folder.  Paths in it don't count.
         selects: see :func:`is_harmless`.
         skipped: the ids of objects that don't count.
+        shows_text: short strings are stored as they are.  Checkpoints get shared, so that is only
+            for settings that their library saves too.
         reads_code: False leaves out the script's functions, whose files are slow to parse.
     """
 
@@ -84,8 +86,10 @@ class Description:
         *,
         selects: bool = False,
         skipped: Iterable[int] = (),
+        shows_text: bool = False,
         reads_code: bool = True,
     ) -> None:
+        self.shows_text = shows_text
         self.reads: dict[str, tuple[str, Read]] = {}  # by name: the module whose code reads it
         self._output = output
         self._selects = selects
@@ -180,8 +184,9 @@ class Description:
             used, value = _resolved(variables[read.variable], read.steps, self._seen)
             path = ".".join(parts[: used + 1])
             if isinstance(value, type | ModuleType) or inspect.isroutine(value):
-                if not self._is_aside(getattr(value, "__name__", "")):
-                    self._add_function(value)
+                if not (self._is_aside(getattr(value, "__name__", "")) or path in self.reads):
+                    self.reads[path] = "", read  # a call has effects, so it counts in any case
+                    self.add(path, value)
             elif value is not _ABSENT and path not in self.reads:
                 self.reads[path] = module, read
                 self.add(path, value)
@@ -211,7 +216,7 @@ class Description:
         text = without_generated(_without_host(text))
         if text.startswith("/") and text.isprintable() and " " not in text:
             return text
-        return ascii(text) if len(text) <= _SHOWN_MAX else _digest([text])
+        return ascii(text) if self.shows_text and len(text) <= _SHOWN_MAX else _digest([text])
 
     @functools.cached_property
     def _inside(self) -> str:
@@ -225,7 +230,7 @@ class Description:
         if None not in texts:
             known = list(map(str, texts))
             text = f"[{', '.join(sorted(known) if isinstance(value, set | frozenset) else known)}]"
-            is_short = len(text) <= 2 * _SHOWN_MAX
+            is_short = len(text) <= 2 * _SHOWN_MAX and DIGEST not in text
             # A list of paths has a name for each, so that a moved one is recognized.
             if len(items) > _ITEMS_MAX or not any(one[:1] == "/" for one in known):
                 self.add_text(name, text if is_short else _digest([str(len(value)), text]))
@@ -339,7 +344,7 @@ def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tup
     """Follow the steps as far as no code of the script runs: how many, and to which value."""
     used = 0
     for step in steps:
-        if value is os.environ:
+        if _is_environment(value):
             value = variable(step) or None
         elif isinstance(value, ModuleType):
             is_environ = value is os and step == "environ"
@@ -356,7 +361,11 @@ def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tup
         else:
             break
         used += 1
-    return used, _ABSENT if value is os.environ else value
+    return used, _ABSENT if _is_environment(value) else value
+
+
+def _is_environment(value: Any) -> bool:
+    return module_of(type(value)) == "os" and isinstance(value, Mapping)
 
 
 def _without_host(text: str) -> str:
@@ -365,7 +374,8 @@ def _without_host(text: str) -> str:
 
 
 def _digest(texts: Iterable[str]) -> str:
-    return DIGEST + xxhash.xxh3_64_hexdigest(ascii(list(texts)).encode())
+    """32 bits, too few to confirm a guessed secret for certain."""
+    return DIGEST + xxhash.xxh32_hexdigest(ascii(list(texts)).encode())
 
 
 def _merged(texts: list[str]) -> str:

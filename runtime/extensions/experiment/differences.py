@@ -67,11 +67,12 @@ class Difference:
 
     @property
     def numbers(self) -> tuple[float, float] | None:
-        """Both values, if they are numbers."""
+        """Both values, if they are numbers, or lists of one."""
         try:
-            return float(self.before or ""), float(self.after or "")
+            before, after = (float((one or "").strip("[]")) for one in (self.before, self.after))
         except ValueError:
             return None
+        return before, after
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

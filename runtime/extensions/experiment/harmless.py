@@ -34,17 +34,17 @@ SAVING = _names(
     model_registry push_to_hub hub_private_repo hub_model_id hub_strategy hub_always_push
     hub_revision resume resume_from resume_from_checkpoint checkpoint checkpointer"""
 )
-# Where the job runs, and who runs it.
+# Where the job runs, for how long, and who runs it.
 PROCESS = _names(
     """device device_map use_cpu no_cuda accelerator devices num_nodes rank local_rank global_rank
     node_rank world_size local_world_size global_world_size pid hostname ddp_timeout ddp_backend
     pin_memory dataloader_pin_memory prefetch_factor dataloader_prefetch_factor fused foreach
     capturable vllm_server_base_url token hub_token hf_token hf_hub_token auth_token access_token
-    api_key password"""
+    api_key password max_time"""
 )
 # A record has these apart from the settings, with rules of their own.
 COMPARED_APART = _names(
-    "max_steps num_train_epochs max_epochs max_time seed per_device_train_batch_size"
+    "max_steps num_train_epochs max_epochs seed per_device_train_batch_size"
 )
 # Where the model is from.  Its weights are compared instead.
 ORIGIN = _names(

@@ -108,7 +108,7 @@ def forget_output(directory: Path, number: int) -> None:
 
 
 def _digest(path: str) -> str:
-    """Of a few bytes of a file, or of a folder's weights, since a copy has other time stamps."""
+    """Digest a few bytes of a file, or of a folder's weights: a copy has other time stamps."""
     try:
         if os.path.isdir(path):
             files = [one for one in Path(path).iterdir() if one.suffix in (".safetensors", ".bin")]

@@ -498,7 +498,7 @@ class Experiment(Owner):
             return
         if (values := guarded(FINGERPRINTS)(LoopValues)(self._run, self._set_up_lines)) is None:
             return
-        self.record = replace(self.record, identity=replace(identity, loop_values=values.texts))
+        self.record = replace(self.record, identity=replace(identity, loop_values=values.stored()))
         if own is None or not self._compares_settings(own):
             return
         circumstances = circumstances_of(own.identity, identity, self._situation(own))

@@ -9,6 +9,7 @@ from types import FrameType
 from typing import Any
 
 import torch
+import xxhash
 
 from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.extensions.checks.unsaved.values import look_at
@@ -33,9 +34,9 @@ from ftrain.runtime.state.values.objects import classes, is_loader, module_of
 from ftrain.runtime.state.values.walker import is_atom
 
 _LOOP = "the loop in "  # begins the name of its code
-# Training sets these.  The first forward pass infers a problem type that the script has left out.
-_PROGRESS = ("params", "param_names", "initial_lr")
-_INFERRED = "problem_type"
+_UNNAMED = "a value that the loop no longer has"
+_NOT_OF_GROUP = ("params", "param_names", "initial_lr")
+_INFERRED = ("problem_type", "dtype", "torch_dtype")  # by a forward pass or a save, if left out
 _NOT_SETTINGS = ("trainer", "scaler", STAGE)  # among the registered objects
 
 
@@ -76,6 +77,7 @@ def _is_a(value: object, *names: str) -> bool:
 def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
     """Add the configurations of Hugging Face's models and adapters."""
     seen: set[int] = set()
+    found.shows_text = True
     for held in map(vars, layers):
         adapters = held.get("peft_config")
         for config in (held.get("config"), *(adapters.values() if type(adapters) is dict else ())):
@@ -87,6 +89,7 @@ def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
             elif _is_a(config, "PreTrainedConfig", "PretrainedConfig"):
                 _add_config(found, config, MODEL_CONFIG, seen)
         found.skip(adapters)
+    found.shows_text = False
 
 
 def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) -> None:
@@ -100,7 +103,7 @@ def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) ->
         if _is_a(value, "PreTrainedConfig", "PretrainedConfig"):
             seen.add(id(value))
             _add_config(found, value, f"{prefix}{name}.", seen)
-        elif name == _INFERRED and value is None:
+        elif name in _INFERRED and value is None:
             found.add_text(prefix + name, UNKNOWN)
         else:  # a script may keep its own settings there, such as the weight of a loss
             found.add_all(prefix if name in declared else "config.", {name: value})
@@ -130,7 +133,7 @@ def _add_optimizers(found: Description, run: RunState) -> None:
             f"optimizer ({name})" if name != "optimizer" else name, type(optimizer).__name__
         )
         for group in getattr(optimizer, "param_groups", ()):
-            values = {key: one for key, one in group.items() if key not in _PROGRESS}
+            values = {key: one for key, one in group.items() if key not in _NOT_OF_GROUP}
             values["lr"] = group.get("initial_lr", group.get("lr"))
             if has_stepped and "initial_lr" not in group:
                 found.add_text("optimizer.lr", UNKNOWN)
@@ -167,14 +170,22 @@ class LoopValues:
                 name = _LOOP + ("the script" if function == "<module>" else f"{function}()")
                 found.add_code(name, code, module, _variables(frame))
         forget_sources()
-        self.texts = found.texts()
+        self._texts = found.texts()
         self._reads = found.reads
 
-    def differences(self, saved: Mapping[str, str], given: Circumstances) -> list[Difference]:
+    def stored(self) -> dict[str, str]:
+        """The description for a record, which like the inventory has no variable's name."""
+        return {_key(name): text for name, text in self._texts.items()}
+
+    def differences(self, stored: Mapping[str, str], given: Circumstances) -> list[Difference]:
         """Without those that reach only logs, or come from the clock, the host or the restore."""
-        loops = ({name for name in one if name.startswith(_LOOP)} for one in (saved, self.texts))
+        names = {_key(name): name for name in self._texts}
+        saved = {names.get(key, _UNNAMED): text for key, text in stored.items() if text != "None"}
+        loops = {name for name in self._texts if name.startswith(_LOOP)}
         # A program with several stages may begin with another loop than the saved launch did.
-        if next(loops) != next(loops) or not (found := differences(saved, self.texts, given)):
+        if not (loops and loops <= saved.keys()):
+            return []
+        if not (found := differences(saved, self._texts, given)):
             return []
         look = look_at(self._run)
         script = ScriptAnalysis(look, look.modules)
@@ -190,12 +201,17 @@ class LoopValues:
                 return True
             return relevant.issuperset((read.variable, *read.attributes))
 
-        return [one for one in found if matters(one.name)]
+        found = [one for one in found if matters(one.name)]
+        return [one for one in found if one.name != _UNNAMED] or found
 
     def _read_of(self, name: str) -> tuple[str, Read | None]:
         while name and name not in self._reads:
             name = name.rpartition(".")[0]
         return self._reads.get(name, ("", None))
+
+
+def _key(name: str) -> str:
+    return xxhash.xxh32_hexdigest(name.encode())
 
 
 def _restored(run: RunState) -> Iterator[int]:

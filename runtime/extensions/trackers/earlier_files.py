@@ -40,42 +40,28 @@ class EarlierFiles:
     def __init__(self, history: Path, launch: str) -> None:
         self._folder = history / f"{_PREFIX}{_digest(os.fsencode(launch))}"
         self._parts: set[str] = set()
-        self._patches: Patches | None = None
-        self._is_paused = False
+        self._patches = Patches(TRACKERS)
 
     def watch(self, part: str) -> None:
         """Keep the files whose paths contain ``part``."""
-        if len(part) >= _PART_CHARACTERS_MIN:
-            self._parts.add(part)
-        if not self._is_paused:
-            self.resume()
-
-    def resume(self) -> None:
-        """Another trainer may follow."""
-        self._is_paused = False
-        if self._parts and self._patches is None:
-            self._patches = Patches(TRACKERS)
+        if len(part) < _PART_CHARACTERS_MIN:
+            return
+        if not self._parts:
             self._patches.wrap(builtins, "open", self._open)
             self._patches.wrap(io, "open", self._open)
+        self._parts.add(part)
 
     def accept(self) -> None:
         """The folders are this experiment's."""
-        self._pause()
+        self._patches.close()
         for folder in self._folder.parent.glob(f"{_PREFIX}*") if self._parts else ():
             shutil.rmtree(folder, ignore_errors=True)
 
     def put_back(self) -> None:
         """Each rank does all of it, since the first one to exit has the others killed."""
-        self._pause()
-        for copy in self._folder.glob("*"):
+        for copy in list(self._folder.glob("*")):
             with suppress(OSError, msgspec.DecodeError):
                 _put_back(msgspec.msgpack.decode(copy.read_bytes(), type=_Earlier))
-
-    def _pause(self) -> None:
-        self._is_paused = True
-        if self._patches is not None:
-            self._patches.close()
-            self._patches = None
 
     def _open(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         file = args[0] if args else kwargs.get("file")

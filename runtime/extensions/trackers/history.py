@@ -40,8 +40,8 @@ _RECORD_S = 0.005  # a call waits this long for its record, because a kill may f
 _STALL_S = 10.0  # the longest wait for a read, once per stall, and for the writes at exit
 _WITHOUT_HISTORY = "may start a new run or get values twice"
 _RESTART = (
-    "this launch is another experiment than the last one, so the script starts again, with that "
-    "experiment's own time, folders and tracker runs"
+    "the script starts again, because it has used the time, folders or tracker runs of another "
+    "experiment"
 )
 _T = TypeVar("_T")
 
@@ -65,6 +65,7 @@ class History:
         self._experiment: int | None = None  # once the script has used its history
         self._chosen: Experiments | None = None  # once a trainer has begun
         self._earlier: EarlierFiles | None = None
+        self._has_left = False
         self.on_accept: list[Callable[[], None]] = []  # a step begins
         self.on_leave: list[Callable[[], None]] = []  # the open runs are another experiment's
         self._plan = plan
@@ -82,6 +83,8 @@ class History:
 
     def close(self) -> None:
         """Wait for the queued writes."""
+        if self.in_rank and self._has_left and self._earlier is not None:
+            self._earlier.put_back()  # what a refused script has written on its way out
         if self.in_rank:
             self._files.close(_STALL_S - self._files.delay_s)
 
@@ -157,6 +160,7 @@ class History:
         if self._earlier is None:
             return
         self._earlier.put_back()
+        self._has_left = True
         thread = FileQueue("ftrain-trackers-leave")
         while self.on_leave:
             thread.submit(partial(_quietly, self.on_leave.pop()))
@@ -169,6 +173,7 @@ class History:
             _quietly(self.on_accept.pop())
         if self._earlier is not None:
             self._earlier.accept()
+            self._earlier = None
 
     # ---- where in the run the script is
 
@@ -186,11 +191,6 @@ class History:
     def trainer_ended(self, step: int) -> None:
         """The script goes on as it did when this trainer had completed the run's ``step``."""
         self._trainer, self._place, self._stepped = 1, 2 * step, True
-
-    def loop_ended(self) -> None:
-        """The next trainer may be another experiment's."""
-        if self._earlier is not None:
-            self._earlier.resume()
 
     def step_began(self, step: int) -> None:
         """``step`` steps are complete, and the next one begins."""

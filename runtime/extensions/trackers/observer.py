@@ -50,8 +50,6 @@ class TrackerObserver(StepObserver):
         owner = self._run.training.owner
         if isinstance(owner, Experiment) and owner.record.first_step and self._run.step:
             self._history.trainer_ended(owner.last_step)
-        if owner.is_trainer:
-            self._history.loop_ended()
 
 
 @observer(Order.CHECKS + 6, TRACKERS)

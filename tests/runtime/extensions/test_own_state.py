@@ -141,7 +141,7 @@ def test_a_script_may_load_its_own_later_weights_and_their_average(capsys):
         model, ema = build(), build().requires_grad_(False)
         model.load_state_dict(states[0])
         ema.load_state_dict(states[1])
-        train(model, steps=steps, ema=ema)
+        train(model, steps=steps, each_step=average, ema=ema)
     assert "replace other ones" not in capsys.readouterr().err
 
 
@@ -315,7 +315,7 @@ LATER = Situation()
         ({"data": "x"}, {"loop": {}, "position": 0}, LATER, OTHER, OTHER),
         ({"data": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
         ({"output": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
-        ({"output": "x", "data": "x"}, {"limits": [20.0]}, LATER, OWN, OTHER),  # a next stage
+        ({"output": "x", "data": "x"}, {"limits": [20.0]}, LATER, OTHER, OTHER),  # a next stage
         ({"output": "x", "data": "x"}, {}, RESTART, REFUSED, OTHER),
         ({"output": "x", "trainable": UNKNOWN}, {}, RESTART, OWN, OTHER),
         ({"settings": "x"}, {}, RESTART, OWN, OTHER),  # a file was edited while the job ran
