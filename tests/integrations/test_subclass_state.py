@@ -138,6 +138,50 @@ def test_what_cannot_be_saved_is_named_once(make, why):
     assert why in trainer.warnings
 
 
+class Mean:
+    def __init__(self, device="cpu"):
+        self.values, self.device = [], torch.device(device)
+
+
+def meters(device="cpu"):
+    return {"train": defaultdict(lambda: Mean(device)), "eval": defaultdict(lambda: Mean(device))}
+
+
+def test_objects_that_training_puts_into_a_container_are_saved():
+    first = Trainer(meters=meters("cuda:1"), history=[])
+    for value in range(3):
+        first.own.meters["train"]["accuracy"].values.append(value)
+        first.own.history.append(Mean())
+        assert first.step() == {"Own.meters", "Own.history"}
+    second = Trainer(meters=meters("cuda:0"), history=[]).resume(first)
+    assert first.reports == second.reports == []
+    assert list(map(type, second.own.history)) == [Mean] * 3
+    restored = second.own.meters["train"]
+    assert vars(restored["accuracy"]) == {"values": [0, 1, 2], "device": torch.device("cuda:0")}
+    assert restored["new"].values == []
+    del restored
+    assert second.step() == {"Own.meters", "Own.history"}
+
+
+def test_an_object_that_something_else_refers_to_is_not_replaced_by_a_copy():
+    trainer = Trainer(meters=meters())
+    trainer.step()
+    hook = trainer.own.meters["train"]["accuracy"]
+    hook.values.append(1)
+    assert not trainer.step()
+    assert "Own.meters changes during training, but holds a Mean" in trainer.warnings
+
+
+def test_a_saved_object_whose_class_is_gone_is_named():
+    first = Trainer(history=[])
+    first.own.history.append(type("Old", (), {})())
+    first.step()
+    type(first.own.history[0]).__qualname__ = "Renamed"
+    second = Trainer(history=[]).resume(first)
+    assert second.own.history == []
+    assert "the saved run has Own.history" in second.warnings
+
+
 def test_a_failing_state_dict_does_not_end_training():
     methods = {"state_dict": lambda _: 1 / 0, "load_state_dict": None}
     trainer = Trainer(broken=type("Broken", (), methods)(), count=0)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -36,6 +37,7 @@ from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user_state import ValueCheck
+from ftrain.runtime.state.values.objects import is_scripts, module_of
 from ftrain.runtime.state.values.samples import sample_digest
 
 # Batches change their shapes, which is cheap only in the small state.
@@ -231,7 +233,10 @@ class TrainerAttributes:
 
     def _add_value(self, state: dict[str, Any], place: Place, content: Any, room: float) -> float:
         first = self._first[place.path].value if place.path in self._first else None
-        storable = Storable(content, self._check, has_factories=isinstance(first, dict))
+        # A container that the set-up has not made may stand for work that a new process repeats.
+        is_own = self._search.is_holder if isinstance(first, dict | list | deque) else None
+        has_factories = isinstance(first, dict)
+        storable = Storable(content, self._check, has_factories=has_factories, is_own=is_own)
         is_small = storable.tensor_bytes + storable.other_bytes <= room
         if storable.other_bytes > room:
             raise UnstorableError("is too large to copy in every step")
@@ -255,10 +260,14 @@ class TrainerAttributes:
 
     def _name(self, path: str, problem: str) -> None:
         self._unsaved.add(path)
+        advice = (
+            ". If it matters, make it an object with state_dict() and load_state_dict() that "
+            "exists before training starts"
+        )
+        is_editable = is_scripts(module_of(type(self._subclass.owner)))
         self._report(
-            f"warning: {path} {problem}. It is in no snapshot, so a "
-            "restart resets it and may change the results. If it matters, make it an object with "
-            "state_dict() and load_state_dict() that exists before training starts",
+            f"warning: {path} {problem}. It is in no snapshot, so a restart resets it and may "
+            f"change the results{advice * is_editable}",
             path,
         )
 
@@ -335,7 +344,10 @@ class TrainerAttributes:
         if not isinstance(holder, dict | list) and (id(holder), key) in KEPT.names:
             return True
         live = place.value if place is not None else None
-        value = rebuilt(saved["value"], live)
+        try:
+            value = rebuilt(saved["value"], live)
+        except UnstorableError:
+            return False
         if saved["in_place"]:  # the script may refer to it
             value = HeldValue(live, deep=False).refill(live, value)
         if isinstance(holder, dict | list):

@@ -141,6 +141,13 @@ class Search:
             objects = (one for one in inside if type(one) not in (dict, list, tuple))
             held = any(self._kind(one) is not Kind.VALUE for one in objects if _may_be_object(one))
             return Kind.HOLDER if held else Kind.VALUE
+        return self._known_kind(kind)
+
+    def is_holder(self, kind: type) -> bool:
+        """Whether its objects are saved by their attributes."""
+        return self._known_kind(kind) is Kind.HOLDER
+
+    def _known_kind(self, kind: type) -> Kind | None:
         if kind not in self._kinds:
             self._kinds[kind] = self._kind_of_class(kind)
         return self._kinds[kind]

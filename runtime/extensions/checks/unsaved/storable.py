@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from collections import Counter, OrderedDict, UserDict, defaultdict, deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from enum import Enum
 from math import inf
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from ftrain.checkpoint.formats.value_types import (
     set_attributes,
 )
 from ftrain.comms.errors import StateError
+from ftrain.runtime.state.nested import is_plain_class
 from ftrain.runtime.state.sharding import is_dtensor
 from ftrain.runtime.state.user_state import ValueCheck
 from ftrain.runtime.state.values.walker import ATOMS
@@ -31,6 +33,7 @@ _NUMBERS_PER_ITEM = 16
 _ITEMS_PER_TENSOR = 15
 _DEPTH_MAX = 16
 _BATCH = "ftrain.batch"  # the key of a dict that stands for a tokenizer's or processor's output
+_OBJECT = "ftrain.attributes"  # and of one that stands for a plain object
 
 
 class UnstorableError(Exception):
@@ -43,9 +46,19 @@ class Storable:
     Args:
         check: knows which classes a restarted process has.
         has_factories: a new process has the value's defaultdicts, whose factories are not saved.
+        is_own: whether objects of a class may be saved by their attributes.  That is done for
+            those to which only a container in ``value`` refers, since a restore makes new ones.
     """
 
-    def __init__(self, value: Any, check: ValueCheck, *, has_factories: bool) -> None:
+    def __init__(
+        self,
+        value: Any,
+        check: ValueCheck,
+        *,
+        has_factories: bool,
+        is_own: Callable[[type], bool] | None = None,
+    ) -> None:
+        self._unshared = _unshared_objects(value, is_own) if is_own else set()
         self.tensor_bytes = 0.0  # infinite with a DTensor, which can't be part of the small state
         self.other_bytes = 0
         self._check, self._has_factories, self._items = check, has_factories, 0
@@ -74,9 +87,13 @@ class Storable:
 
     def _object(self, value: Any, depth: int) -> Any:
         kind: Any = type(value)
-        unknown = class_kind(kind) and "<locals>" in kind.__qualname__
+        is_unshared = id(value) in self._unshared
+        unknown = (is_unshared or class_kind(kind)) and "<locals>" in kind.__qualname__
         if unknown or self._check(value):
             raise UnstorableError(f"holds a {kind.__name__}, whose class a restart may not have")
+        if is_unshared:
+            name = kind.__module__, kind.__qualname__
+            return {_OBJECT: name, **self._dict(attributes_of(value), depth)}
         if class_kind(kind) == "namedtuple":
             return tuple.__new__(kind, self._all(value, depth))
         if is_record(kind):
@@ -128,13 +145,42 @@ class Storable:
             raise UnstorableError("has too many items to copy in every step")
 
 
+def _unshared_objects(value: Any, is_own: Callable[[type], bool]) -> set[int]:
+    """The ids of the plain objects in nested dicts and lists, to which nothing else refers."""
+    found: set[int] = set()
+    (unshared,) = _references([object()])
+    pending = [value]
+    for holder in pending:
+        if type(holder) not in (dict, OrderedDict, defaultdict, list, deque):
+            continue
+        parts = holder.values() if isinstance(holder, dict) else holder
+        if len(pending) + len(parts) > _ITEMS_MAX or set(map(type, parts)) <= ATOMS:
+            continue
+        for count, part in zip(_references(parts), parts, strict=True):
+            kind = type(part)
+            if count == unshared and kind not in ATOMS and is_own(kind) and not is_record(kind):
+                found.add(id(part))
+                pending.append(getattr(part, "__dict__", None))
+            else:
+                pending.append(part)
+    return found
+
+
+def _references(values: Collection[Any]) -> list[int]:
+    """The reference counts, plus a number that depends on the version of Python."""
+    return list(map(sys.getrefcount, values))
+
+
 def is_record(kind: type) -> bool:
     """Whether it is a dataclass or a namespace."""
     return kind in (SimpleNamespace, Namespace) or class_kind(kind) == "dataclass"
 
 
 def rebuilt(saved: Any, live: Any = None) -> Any:
-    """The value that a :class:`Storable` tree stands for, with the factories of ``live``."""
+    """The value that a :class:`Storable` tree stands for, with the factories of ``live``.
+
+    Raises :class:`UnstorableError` if this process lacks the class of an object.
+    """
     if type(saved) in (list, tuple):
         return type(saved)(map(rebuilt, saved))
     if type(saved) is deque:
@@ -147,6 +193,8 @@ def rebuilt(saved: Any, live: Any = None) -> Any:
         key: rebuilt(value, there[key] if key in there else factory and factory())
         for key, value in saved.items()
     }
+    if _OBJECT in content:
+        return _plain_object(content, live)
     if _BATCH in content:
         kind = defined_class(*content.pop(_BATCH))
         if kind is not None and issubclass(kind, UserDict):
@@ -157,6 +205,19 @@ def rebuilt(saved: Any, live: Any = None) -> Any:
     if isinstance(saved, defaultdict) or factory is not None:
         return defaultdict(getattr(saved, "default_factory", factory), content)
     return type(saved)(content)
+
+
+def _plain_object(content: dict[str, Any], live: Any) -> Any:
+    module, name = content.pop(_OBJECT)
+    kind = defined_class(module, name)
+    if kind is None or not is_plain_class(kind):
+        raise UnstorableError(f"holds a {name}, which is not defined")
+    made: Any = object.__new__(kind)
+    own = attributes_of(live) if type(live) is kind else {}
+    # After a resize the saved object may be that of a rank with another GPU.
+    devices = {key: one for key, one in own.items() if isinstance(one, torch.device)}
+    set_attributes(made, content | devices)
+    return made
 
 
 def holds_arrays(value: Any) -> bool:
