@@ -21,7 +21,7 @@ from ftrain.comms.telemetry import FILE_BYTES, PAGE_BYTES, STEP_RECORDS_AT
 STEPS_KEPT = 1 << 16
 SAMPLE_SMALL_BYTES_MAX = 2 * 1024 * 1024
 _STATES_KEPT = 8  # samples; an older step has only its digests
-_RESULT_BYTES = 4096
+_RESULT_BYTES = 20 * 1024
 _TAG = struct.Struct("<q")  # a length, or a step plus one; 0: no record
 _STEP = struct.Struct("<5q?Qd3Q")  # after the tag: the writer, and a StepFingerprint's fields
 _STATE = struct.Struct("<5qQ3q")  # after the tag: writer, layout, serial number, two lengths

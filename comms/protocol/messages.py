@@ -128,6 +128,7 @@ class RestartCheck:
     state_compared: bool = False  # and not only batches and losses
     conclusive: bool = False  # it holds even if the other ranks have computed the same state
     provisional: bool = False  # from the inventory; it stands if no repeated step gets compared
+    details: tuple[str, ...] = ()  # all names and remedies, if the texts above lack some
 
 
 @dataclass(frozen=True, slots=True, order=True)

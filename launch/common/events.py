@@ -226,6 +226,7 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     step_s: float = 0.0
     check: str = ""  # a CheckOutcome; "" in the logs of earlier releases
     check_reason: str = ""
+    check_details: tuple[str, ...] = ()
     same_data: bool | None = None
     hardware: tuple[str, ...] = ()
     script_start: str = ""
@@ -244,6 +245,7 @@ class ResumeEvent(TextEvent, frozen=True, kw_only=True, tag="resume"):
     epoch: int = 0
     check: str = ""  # a CheckOutcome
     check_reason: str = ""
+    check_details: tuple[str, ...] = ()
 
 
 class UnrecoveredEvent(TextEvent, frozen=True, kw_only=True, tag="unrecovered"):

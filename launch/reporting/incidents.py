@@ -39,6 +39,7 @@ from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.recovery.protocol.restart_check import alarm
 
 _SECOND_NS = 1_000_000_000
+_MORE = "`ftrain report` lists all"
 _LATE_DETECTION_S = 2.0  # then the restart's time alone would understate the pause
 _TRACEBACKS_MAX = 16  # shown for one generation
 _CAUSE_CHARACTERS_MAX = 500  # every rank gets it in its environment
@@ -146,7 +147,8 @@ class IncidentRecord:
         fields = msgspec.to_builtins(self) | {"launch": launch, "text": self.line}
         check = self.check or RestartCheck(self.new_epoch, CheckOutcome.UNCHECKED, "")
         fields |= {"check": str(check.outcome), "check_reason": check.reason}
-        return msgspec.convert(fields | {"same_data": check.same_data}, IncidentEvent)
+        fields |= {"check_details": check.details, "same_data": check.same_data}
+        return msgspec.convert(fields, IncidentEvent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,8 +164,8 @@ class ResumeRecord:
         """The resume in one line for the terminal."""
         if (check := self.check) is None:
             return f"step {self.step}: resumed."
-        caveat = f" {check.remedy}." * bool(check.remedy and check.outcome != CheckOutcome.DIFFERS)
-        return f"step {self.step}: resumed. Check: {check.outcome} ({check.reason}).{caveat}"
+        outcome = f"{check.outcome} ({check.reason}){_caveat(check)}"
+        return f"step {self.step}: resumed. Check: {outcome}."
 
     @property
     def warning(self) -> str:
@@ -180,14 +182,15 @@ class ResumeRecord:
             epoch=self.new_epoch,
             check=str(check.outcome),
             check_reason=check.reason,
+            check_details=check.details,
         )
 
 
 def _warning(check: RestartCheck | None) -> str:
     if check is None or check.outcome != CheckOutcome.DIFFERS:
         return ""
-    more = "`ftrain verify` shows more, and recovery.check=stop ends the job in this case"
-    return f"{alarm(check)}. {more}"
+    more = _MORE if check.details else "`ftrain verify` shows more"
+    return f"{alarm(check)}. {more}, and recovery.check=stop ends the job in this case"
 
 
 def make_record(
@@ -256,8 +259,14 @@ def _without_session(record: IncidentRecord, incident: Incident) -> IncidentReco
 
 def _outcome(check: RestartCheck) -> str:
     reason = "" if check.outcome == CheckOutcome.EXACT else f" ({check.reason})"
-    caveat = f". {check.remedy}" if check.remedy and check.outcome != CheckOutcome.DIFFERS else ""
-    return f"{check.outcome}{reason}{caveat}"
+    return f"{check.outcome}{reason}{_caveat(check)}"
+
+
+def _caveat(check: RestartCheck) -> str:
+    """What follows the result, unless an alarm says it."""
+    if check.outcome == CheckOutcome.DIFFERS:
+        return ""
+    return "".join(f". {one}" for one in (check.remedy, _MORE * bool(check.details)) if one)
 
 
 def _with_weights(

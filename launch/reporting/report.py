@@ -186,6 +186,7 @@ def _show_launch(
         print(f"  {problem.text}")
     for resume in launch.resumes:
         print(f"  {one_line(resume.text)}")
+        _show_check(resume.check_details)
     for resize in launch.sizes:
         print(f"  step {resize.data.step}: {resize.text.removeprefix('ftrain: ')}")
     for schedule in filter(None, (launch.schedule, launch.interval)):
@@ -199,10 +200,16 @@ def _show_launch(
         print(f"  {line}")
     for incident in launch.incidents:
         print(f"  {incident.text}")
+        _show_check(incident.check_details)
         for line in details(incident) if launch.command else ():  # older launches read as before
             print(f"    {line}")
     if launch.incidents:
         _show_phases(launch.incidents)
+
+
+def _show_check(details: Iterable[str]) -> None:
+    for line in details:
+        print(f"    {one_line(line)}")
 
 
 def _hosts_text(hosts: Mapping[int, str]) -> str:

@@ -7,7 +7,8 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterator
 from enum import Enum
-from types import FunctionType, SimpleNamespace
+from functools import cached_property, partialmethod
+from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -51,6 +52,13 @@ def can_store(value: Any, depth: int = 0) -> bool:
     return depth > _DEPTH_MAX or all(can_store(one, depth + 1) for one in inside)
 
 
+def can_keep(value: Any) -> bool:
+    """Whether ``ftrain.keep`` saves it, or at least some of its attributes."""
+    if has_state(type(value)) or can_store(value):
+        return True
+    return is_kept_in_parts(value) and any(kept_parts(value))
+
+
 def is_kept_in_parts(value: object) -> bool:
     """Whether it is a class, a function, or an object for which a snapshot has no type."""
     kind = type(value)
@@ -80,11 +88,34 @@ def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
 
 
 def is_set_by_class(kind: type, name: str) -> bool:
-    """Whether one of its methods assigns an attribute of that name."""
+    """Whether one of its methods or properties assigns an attribute of that name."""
     members = (member for base in classes(kind) for member in class_members(base).values())
-    codes = (one.__code__ for one in members if type(one) is FunctionType)
+    codes = (code for member in members for code in _codes(member))
     operations = (op for one in codes if name in one.co_names for op in dis.get_instructions(one))
     return any(one.opname == "STORE_ATTR" and one.argval == name for one in operations)
+
+
+def functions_of(member: Any) -> list[FunctionType]:
+    """The functions behind a member of a class, also those that a decorator has wrapped."""
+    kind = type(member)
+    found = [member]
+    if issubclass(kind, property):
+        found = [member.fget, member.fset]
+    elif issubclass(kind, staticmethod | classmethod):
+        found = [member.__func__]
+    elif issubclass(kind, cached_property | partialmethod):
+        found = [member.func]
+    for one in found:
+        inner = vars(one).get("__wrapped__") if type(one) is FunctionType else None
+        found += [inner] * (inner is not None and all(inner is not seen for seen in found))
+    return [one for one in found if type(one) is FunctionType]
+
+
+def _codes(member: Any) -> list[CodeType]:
+    found = [one.__code__ for one in functions_of(member)]
+    for code in found:
+        found += [one for one in code.co_consts if isinstance(one, CodeType)]
+    return found
 
 
 def _is_record(kind: type) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum, auto
 
+BUFFER = "the buffer "  # begins the subject of a note about one
+
 
 class Severity(IntEnum):
     """What a difference means for the result of the check."""

@@ -195,6 +195,47 @@ train(model, Sample(), save_strategy="steps", save_steps=4)
     assert resumed_without_a_warning(run, body, NONE, (6,)) == run(body, PLAIN)[0][0]
 
 
+CARDS = """
+import dataclasses, transformers
+@dataclasses.dataclass
+class Card:
+    losses: list = dataclasses.field(default_factory=list)
+    def table(self):
+        return str(self.losses)
+class Record(transformers.TrainerCallback):
+    def on_log(self, args, state, control, model, logs, **_):
+        if "loss" in logs and logs["loss"] not in model.card.losses:
+            model.card.losses.append(logs["loss"])
+class Damp(Record):
+    def on_log(self, args, state, control, model, **more):
+        super().on_log(args, state, control, model, **more)
+        if state.global_step == 14:
+            model.lm_head.weight.data.div_(len(model.card.losses))
+"""
+
+
+@pytest.mark.parametrize("callback", ["Record", "Damp"])
+def test_a_librarys_records_raise_the_alarm_only_if_a_hook_trains_with_them(
+    run, tmp_path, callback
+):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/cards.py").write_text(CARDS)
+    body = (
+        "import sys\nsys.path.append(os.path.abspath('site-packages'))\nimport cards\n"
+        f"model.card = cards.Card()\ntrain(model, cards.{callback}(), logging_steps=1)"
+    )
+    runs = PLAIN, ("lost", NONE, 9), ("lost", NONE, None)
+    (expected, _), (_, warned), (digest, shown) = run(body, *runs)
+    if callback == "Record":
+        assert digest == expected
+        assert "ftrain: warning" not in warned + shown
+        assert re.search(r"Read by no step, and started anew: \S*card.losses$", shown, re.M)
+    else:
+        assert digest != expected
+        assert "card.losses" in alarm_in(shown).partition("Remedy")[0]
+        assert resumed_without_a_warning(run, body, setting_in(alarm_in(shown)), (9,)) == expected
+
+
 INTERRUPTED = ADALORA.replace(
     "train(model, Allocate(),",
     """class Interrupt(hf.TrainerCallback):

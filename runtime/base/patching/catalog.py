@@ -388,7 +388,8 @@ NAN_ORIGIN = _optional(
 RESTART_CHECK = _optional(
     "restart_check",
     "restarts are unchecked",
-    "Reads batches, losses, state, and the script's values and source, to compare them",
+    "Reads batches, losses, state, and the script's values and source, to compare them. Until the "
+    "first update after a restart, a descriptor in its class shows if a lost attribute is read",
 )
 UNSAVED_VALUES = _optional(
     "unsaved_values",

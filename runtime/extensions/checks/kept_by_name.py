@@ -18,7 +18,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from ftrain.comms.errors import ConfigError
 from ftrain.runtime.base.config.keys import nearest
-from ftrain.runtime.extensions.checks.unsaved.reach import Reach
+from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
+from ftrain.runtime.extensions.checks.unsaved.program import Program
+from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach
 from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, Look, look_at
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT, Place
@@ -65,7 +67,10 @@ class KeptByName(StepObserver):
         run = self._run
         reach = Reach(look := look_at(run, instances=INSTANCES_MAX))
         reach.search({**run.training.objects, **run.training.optimizers})
-        further = [*(one.value for one in look.owners.values()), *reach.objects]
+        LibraryObjects(look, VALUES_MAX).add_to(look)
+        holders = (one.value for one in look.held_objects.values())
+        further = [*(one.value for one in look.owners.values()), *reach.objects, *holders]
+        look.modules |= reach.modules
         if problems := keep_by_name(self._entries, _roots(run), further, look):
             rank = self._generation.environment.rank
             raise ConfigError(f"recovery.keep, on rank {rank}: {'; '.join(problems)}")
@@ -88,7 +93,7 @@ def keep_by_name(
             problem = _keep_variable(module, variable, objects, look or Look())
         else:
             kind, attribute = entry.split(".")
-            problem = _keep_attribute(kind, attribute, objects)
+            problem = _keep_attribute(kind, attribute, objects, look or Look())
         problems += [f"'{entry}' {problem}"] if problem else []
     return problems
 
@@ -133,7 +138,7 @@ def _in_place(name: tuple[str, str], value: Any) -> Place:
     return Place(name, lambda: value, lambda saved: HeldValue(value).refill(value, saved))
 
 
-def _keep_attribute(kind: str, name: str, objects: list[Any]) -> str:
+def _keep_attribute(kind: str, name: str, objects: list[Any], look: Look) -> str:
     owners = [one for one in objects if kind in _class_names(one)]
     if not owners:
         known = sorted({known for one in objects for known in _class_names(one)})
@@ -147,6 +152,8 @@ def _keep_attribute(kind: str, name: str, objects: list[Any]) -> str:
         for one in owners  # a hook may create it, which has not run in this process
         if hasattr(one, name) or KEPT.has_restored(one, name) or is_set_by_class(type(one), name)
     ]
+    if not having and (".", name) in Program(look.modules.values()).bindings:
+        having = owners  # other code than the class's adds it during training
     if not having:
         return (
             f"names no attribute of {kind}{nearest(name, dir(owners[0]))}: give one that is "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
@@ -19,10 +19,11 @@ from ftrain.runtime.extensions.checks.restart.differences import (
 )
 from ftrain.runtime.extensions.checks.restart.digests import WORD_BYTES, SnapshotSampler
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
+from ftrain.runtime.state.resume_notes import BUFFER
 
 UPDATES_MAX = 9  # that it compares, while it waits for a state whose fingerprint is known
 _SIZE_MIN = 1e-6
-_TEXT_MAX = 300  # bytes of a name from the script
+_TEXT_MAX = 150  # bytes of a name from the script
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +138,9 @@ class Comparison:
             if tensor := tensor_difference(sampler, before, state, sample, tolerance):
                 # A loss only explains: the script may log a running mean that it does not save.
                 causes = [one for one in small if not one.computed]
+                # The forward pass has changed a buffer before the update has changed the rest.
+                if buffer := next((one for one in small if one.subject.startswith(BUFFER)), None):
+                    tensor = replace(tensor, subject=f"{buffer.subject} and {tensor.subject}")
                 found = [*causes, *([self._first[1]] if self._first else []), tensor]
         if found:
             return self._differs(now.step, found[0], of_state=True)

@@ -21,6 +21,7 @@ from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.fingerprints import StateSample
 from ftrain.runtime.extensions.checks.restart.digests import SnapshotSampler
 from ftrain.runtime.state.fp8 import is_pickle
+from ftrain.runtime.state.resume_notes import BUFFER
 
 _ONE_TENSOR_FACTOR = 30.0  # a gradient that is all rounding noise differs by about its own size
 _ONE_TENSOR_ELEMENTS_MIN = 4
@@ -49,7 +50,7 @@ _PARTS = (
     (("state", "numbers"), "the optimizer state ", _STATE_DICT),
     (("state", "state_dict"), "the state_dict entry ", _STATE_DICT),
     (("state", "extra"), "the extra state ", _STATE_DICT),
-    (("state", "buffers"), "the buffer ", "don't reset buffers after the Session is made"),
+    (("state", "buffers"), BUFFER, "don't reset buffers after the Session is made"),
 )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import linecache
 import struct
 import sys
+import weakref
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -31,12 +32,23 @@ from ftrain.runtime.extensions.checks.unsaved.values import (
     Look,
     is_metric,
     look_at,
+    own_classes,
 )
 from ftrain.runtime.state.fp8 import is_fp8_layer
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.kept_objects import can_keep
+from ftrain.runtime.state.modules import plain_name
+from ftrain.runtime.state.resume_notes import BUFFER
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.values.objects import PARTS_MAX, class_name, is_scripts, items, subscript
-from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Walker, is_atom
+from ftrain.runtime.state.values.walker import (
+    MODULE_ATTRIBUTES,
+    Budget,
+    Holds,
+    Reading,
+    Walker,
+    is_atom,
+)
 from ftrain.runtime.state.values.watch import (
     Run,
     Runs,
@@ -51,8 +63,10 @@ from ftrain.runtime.state.values.work import ATOMS_PER_UNIT
 VERSION = 2  # of the labels and digests; an inventory of a later version is not compared
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
 _DATA_BUDGET = Budget(items=32, nbytes=1 << 16, elements=64)  # most of it is samples
+_BUFFER_BUDGET = Budget(items=1, nbytes=1 << 12, elements=64)  # each layer may have a large mask
 _SPLIT_KEYS_MAX, _SPLIT_DEPTH_MAX = 64, 4  # such a dict has an entry for each key
 _ENTRY = struct.Struct("<QII")  # digests of the label, the value, and its first value
+_LABEL = struct.Struct("<Q")
 _ABSENT = 0
 
 
@@ -62,6 +76,7 @@ class Role(Enum):
     VALUE = auto()  # a variable or an attribute
     DATA = auto()  # one that belongs to the loader, which may run ahead
     HELD = auto()  # an attribute of a library's object that a registered model holds
+    BUFFER = auto()  # a non-persistent one, of a framework's layer
     POSITION = auto()  # the loop counters of a generator function's call
     STATE = auto()  # an item of session.state
     SETTING = auto()  # an attribute of all registered modules of a library's class
@@ -87,6 +102,7 @@ class Stored:
 
     digest: int
     first: int
+    unstorable: bool = False  # training had made it a value that ftrain.keep() can't save
 
 
 @dataclass(slots=True)
@@ -116,9 +132,11 @@ def digest_of(value: Any) -> int:
     return short_digest(Walker((), _BUDGET).of(value))
 
 
-def stored_entries(entries: bytes) -> dict[int, Stored]:
-    """What :meth:`Pending.entries` has returned, by the digest of the label."""
-    return {label: Stored(*digests) for label, *digests in _ENTRY.iter_unpack(entries)}
+def stored_entries(entries: bytes, unstorable: bytes = b"") -> dict[int, Stored]:
+    """What a :class:`Pending` has packed, by the digest of the label."""
+    labels = {label for (label,) in _LABEL.iter_unpack(unstorable)}
+    rows = _ENTRY.iter_unpack(entries)
+    return {label: Stored(digest, first, label in labels) for label, digest, first in rows}
 
 
 _Row = tuple[str, Reading, Reading | None]  # a label, its reading, and its first
@@ -136,6 +154,7 @@ class Pending:
 
     rows: list[_Row | bytes]  # those of unchanged values are packed already
     complete: bool
+    unstorable: bytes = b""  # the digests of the labels, as for :attr:`Stored.unstorable`
 
     @property
     def nbytes(self) -> int:
@@ -283,6 +302,8 @@ class Inventory:
         self._generators: list[Entry] = []
         self._visits, self._digests = Runs[Visits](), Runs[_Digests]()
         self._libraries: LibraryObjects | None = None
+        self._buffered: list[tuple[str, weakref.ref[torch.nn.Module]]] = []
+        self._unstorable: set[str] = set()  # labels
         self._kept: list[object] = []
         self._modules: dict[str, int] = {}  # the ids of those that are imported
         self._modules_digest = 0
@@ -316,9 +337,13 @@ class Inventory:
                 self._variables = on_stack
                 self._read_program({**look.modules, **reach.modules})
                 self._find_generators(look, run, found.walker.generators)
+                self._buffered = list(_layers_with_buffers(run))
             states = (state_holder(one.value) for one in self._generators)
             readings = [*found.readings, *Walker((), _BUDGET).of_each(states)]
-        entries = [*found.entries, *self._generators]
+            # They have an allowance of their own, so that they take no other value's room.
+            buffers = list(self._buffers())
+            readings += Walker((), _BUFFER_BUDGET).of_each(one.value for one in buffers)
+        entries = [*found.entries, *self._generators, *buffers]
         entries += [entry for entry, _ in self._constants]
         readings += [reading for _, reading in self._constants]
         labelled = [(entry.label, now) for entry, now in zip(entries, readings, strict=True)]
@@ -332,7 +357,29 @@ class Inventory:
         left_out = [*found.left_out, *look.left_out]
         complete = reach.complete and has_all and not left_out
         taken = Taken(look, reach.modules, entries, readings, complete, left_out)
-        return taken, Pending(rows, complete)
+        self._note_unstorable(found)
+        unstorable = b"".join(_LABEL.pack(label_digest(one)) for one in sorted(self._unstorable))
+        return taken, Pending(rows, complete, unstorable)
+
+    def _buffers(self) -> Iterator[Entry]:
+        for path, reference in self._buffered:
+            if (layer := reference()) is None:
+                continue
+            for name in sorted(layer._non_persistent_buffers_set):
+                if (key := (id(layer), name)) not in KEPT.names:
+                    value = layer._buffers.get(name)
+                    yield Entry(f"{BUFFER}{path}.{name}", Role.BUFFER, value, key)
+
+    def _note_unstorable(self, found: _Entries) -> None:
+        """A new process has only the first value, which may not show what keeping it would need."""
+        for entry, now in zip(found.entries, found.readings, strict=True):
+            first = self._first.get(entry.label)
+            has_changed = first is None or first.host_digest != now.host_digest
+            # Of a value that was read whole, this looks at little more than the reading has.
+            if has_changed and not now.holds & Holds.UNREAD and not can_keep(entry.value):
+                self._unstorable |= {entry.label, entry.label.removesuffix(entry.item)}
+            else:
+                self._unstorable.discard(entry.label)
 
     def _forget_if_outdated(self, look: Look) -> None:
         """Drop the cached results if the kept names or the script's modules may have changed."""
@@ -379,6 +426,14 @@ def _skipped(look: Look) -> set[int]:
     whole = torch.nn.Module | torch.optim.Optimizer | type | FunctionType
     split = (key for key, one in look.owners.items() if not issubclass(type(one.value), whole))
     return {*look.saved, *split, id(look.loader)}
+
+
+def _layers_with_buffers(run: RunState) -> Iterator[tuple[str, weakref.ref[torch.nn.Module]]]:
+    """The frameworks' layers with non-persistent buffers.  Those of others are attributes."""
+    for name, model in run.training.models.items():
+        for path, layer in model.named_modules(prefix=name):
+            if layer._non_persistent_buffers_set and not own_classes(type(layer)):
+                yield plain_name(f"{path}.").removesuffix("."), weakref.ref(layer)
 
 
 def _entries(look: Look, key: Key, value: Any) -> Iterable[Entry]:

@@ -1,7 +1,7 @@
 """Compares a resumed process with the inventory of its snapshot, and decides what is lost.
 
-What differs is observed.  The source only excuses: timers, values that are only logged, and values
-that a step sets before it reads them.
+What differs is observed.  The source only excuses: timers, values that are only logged, values
+that a step sets before it reads them, and a library's bookkeeping.
 """
 
 from __future__ import annotations
@@ -26,9 +26,11 @@ from ftrain.runtime.extensions.checks.restart.inventory import (
     label_digest,
     short_digest,
 )
+from ftrain.runtime.extensions.checks.restart.reads import Attribute
 from ftrain.runtime.extensions.checks.restart.results import UnsavedNote
 from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, advice_for, name_of
 from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis, is_code
+from ftrain.runtime.extensions.checks.unsaved.bookkeeping import Bookkeeping
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
 from ftrain.runtime.extensions.checks.unsaved.influence import names_time
 from ftrain.runtime.extensions.checks.unsaved.library_objects import (
@@ -52,6 +54,7 @@ _GENERATOR_REMEDY = (
     "register an object whose state_dict() and load_state_dict() save and set that generator"
 )
 _SET_UP_REMEDY = "create it in the same way in every process, before the Session restores"
+_BUFFER_REMEDY = "no snapshot holds a non-persistent buffer, so fill it alike in every process"
 _STATE_REMEDY = "don't overwrite it after the Session is made: use session.state.setdefault()"
 _STRUCTURE_REMEDY = "set it up in the same way in every process, or from session.step"
 
@@ -69,11 +72,15 @@ class Suspect:
     if_unused: Severity = Severity.LOST  # at most, if the step leaves it as it is
 
     declared: Severity | None = Severity.LOST  # at most, unless the step puts an array into it
+    watched: Attribute | None = None  # it matters whether the first update reads this
+    if_unread: Severity | None = None  # at most; None: it is a library's bookkeeping
 
     def before_step(self) -> Note:
         """The note, with the severity that is certain whatever the step does."""
         limits = self.if_rebuilt, self.if_written, self.if_unused, self.declared
         least = min(one or Severity.POSSIBLE for one in limits) if self.label else self.declared
+        if self.watched:
+            least = min(least or Severity.POSSIBLE, self.if_unread or Severity.POSSIBLE)
         return replace(self.note, severity=min(least or Severity.POSSIBLE, self.note.severity))
 
     def after_step(self, reading: Reading | None) -> Note | None:
@@ -132,6 +139,7 @@ class Suspects:
         )
         modules |= modules_to_read(taken.look, changed)
         self._script = ScriptAnalysis(taken.look, {**taken.look.modules, **modules})
+        self._bookkeeping = Bookkeeping(self._script)
 
     def __iter__(self) -> Iterator[Suspect]:
         for scope, name in () if self._same_process else self._script.loop_counters():
@@ -144,7 +152,21 @@ class Suspects:
                 suspect = replace(
                     suspect, declared=None if self._same_process else Severity.POSSIBLE
                 )
+            if attribute := self._as_bookkeeping(entry, now, then):
+                suspect = replace(suspect, watched=attribute)
             yield suspect
+
+    def _as_bookkeeping(self, entry: Entry, now: Reading, then: Stored) -> Attribute | None:
+        """The attribute, if training has changed it and the code shows no use of it in training."""
+        if entry.role is Role.HELD:
+            kind: type | None = type(self._look.held_objects[entry.key[0]].value)
+        else:
+            kind = self._finding(entry.key).kind if entry.role is Role.VALUE else None
+        # Code may reach those in other ways than through the attribute.
+        is_shared = now.holds & (Holds.ARRAYS | Holds.GENERATORS | Holds.ITERATORS)
+        if kind is None or is_shared or then.digest == then.first:
+            return None
+        return (kind, entry.key[1]) if self._bookkeeping.covers(kind, entry.key[1]) else None
 
     def _note(self, severity: Severity, finding: Finding, item: str = "", other: str = "") -> Note:
         saving = advice_for(finding, self._script)
@@ -185,6 +207,8 @@ class Suspects:
             return None
         if entry.role is Role.HELD:
             return self._held(entry, now, then)
+        if entry.role is Role.BUFFER:
+            return self._buffer(entry, now, then)
         if entry.role is Role.POSITION:
             note = self._position(entry) if short_digest(now) == then.first else None
         elif entry.role is Role.PROGRAM:
@@ -244,6 +268,28 @@ class Suspects:
             return None
         return self._note(Severity.LOST, self._finding(entry.key)) if self._is_read(name) else None
 
+    def _buffer(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
+        """Judge a non-persistent buffer.  One that a step does not read may serve a later step."""
+        script, name = self._script, entry.key[1]
+        if entry.key in self._look.values and script.name(entry.key) in script.program.bindings:
+            return None  # the script has given it to the model, so it is judged as an attribute
+        kind = next((type(one) for one in self._look.layers if id(one) == entry.key[0]), None)
+        if kind is None:  # the layer has left the model
+            return None
+        if_written = Severity.LOST
+        if then.digest == then.first:
+            severity = Severity.CHANGED if self._edited and self._later_launch else Severity.LOST
+            note = Note(severity, entry.label, _BUFFER_REMEDY)
+        else:
+            saving = Remedy(entry.label, entry=f"{kind.__name__}.{name}")
+            note = UnsavedNote(Severity.LOST, entry.label, saving=saving)
+            if reads_own_writes(kind, name) is False:
+                if_written = Severity.POSSIBLE
+        suspect = Suspect(note, entry.label, then.digest, short_digest(now), if_written=if_written)
+        if note.severity is Severity.CHANGED:
+            return suspect
+        return replace(suspect, watched=(kind, name), if_unread=Severity.UNKNOWN)
+
     def _held(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
         """Judge an attribute of a library's object."""
         script, (label, name), digest = self._script, entry.key, short_digest(now)
@@ -252,7 +298,7 @@ class Suspects:
         by_script = key in self._look.values and script.name(key) in script.program.bindings
         if by_script or (now.holds and _is_timer(entry, now)) or not script.may_use(held):
             return None
-        finding = Finding(name, entry.value, held=held)
+        finding = Finding(name, entry.value, held=held, unstorable=then.unstorable)
         if then.digest == then.first:  # paths and ids differ between processes
             lost = now.holds & Holds.ARRAYS and not self._edited
             return Suspect(self._note(Severity.LOST, finding, "", _SET_UP_REMEDY)) if lost else None
@@ -267,7 +313,8 @@ class Suspects:
 
     def _value(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
         script, name = self._script, self._script.name(entry.key)
-        finding, digest = self._finding(entry.key), short_digest(now)
+        finding = replace(self._finding(entry.key), unstorable=then.unstorable)
+        digest = short_digest(now)
         subject = name_of(finding) + entry.item
         if self._is_private(entry.key) or self._is_timer(entry, now, name):
             return None
@@ -428,7 +475,7 @@ class Suspects:
             return Finding(name, value, home, elsewhere=home in self._taken.modules)
         if type(function := owner.value) is FunctionType and name in function.__code__.co_freevars:
             return Finding(name, value, closure_scope(function), elsewhere=True)
-        return Finding(name, value, "", owner)
+        return Finding(name, value, "", owner, is_new=key not in self._look.values)
 
 
 def restored_numbers(run: RunState) -> set[tuple[str, int]]:

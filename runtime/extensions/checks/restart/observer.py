@@ -237,6 +237,7 @@ class RestartCheckObserver(ResumeObserver):
 
     def close(self) -> None:
         """Unmap the records.  After an error here, the agent still waits for a result."""
+        super().close()
         if self._result_due and not is_on(RESTART_CHECK):
             why = f"the check has failed on rank {self._run.training.rank}"
             result = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
@@ -384,9 +385,10 @@ class RestartCheckObserver(ResumeObserver):
         self._log.put_result(check)
         self._result_due = False
         if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
+            more = " `ftrain report` lists all." * bool(check.details)
             self._error = RestartDiffersError(
                 f"the restart is not exact, and recovery.check is stop: {check.reason} differs "
-                f"from before; {check.remedy}. To continue anyway, use recovery.check=warn"
+                f"from before; {check.remedy}.{more} To continue anyway, use recovery.check=warn"
             )
 
     def _raise_if_stopped(self) -> None:

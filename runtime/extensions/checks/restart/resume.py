@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -20,6 +22,7 @@ from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.checks.restart.inventory import (
     VERSION,
     Inventory,
+    Role,
     Stored,
     Taken,
     label_digest,
@@ -27,10 +30,11 @@ from ftrain.runtime.extensions.checks.restart.inventory import (
     stored_entries,
 )
 from ftrain.runtime.extensions.checks.restart.lost_values import Suspect, Suspects, restored_numbers
+from ftrain.runtime.extensions.checks.restart.reads import ReadWatch
 from ftrain.runtime.extensions.checks.restart.results import ValuesResult
 from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.optimizer_state import first_state
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
+from ftrain.runtime.state.resume_notes import BUFFER, NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.values.objects import has_met_installed_module
 from ftrain.runtime.state.values.walker import Budget, Reading, Walker
@@ -42,7 +46,7 @@ _NO_INVENTORY = "the restored state has no inventory of the script's values"
 _TOO_MANY = "the script has more values than an inventory holds"
 _OTHER_LIBRARIES = "an earlier release has taken an installed library for the script's own code"
 _UNLIMITED_VERSION = 1  # of inventories: the same labels, and mostly the same digests
-_ENTRY_BYTES = 128  # around the entries of an inventory, at most
+_ENTRY_BYTES = 160  # around the entries of an inventory, at most
 _OVERWRITTEN = "do that before the Session is made, or only `if session.step == 0:`"
 
 _inventories: WeakKeyDictionary[RunState, Inventory] = WeakKeyDictionary()
@@ -63,6 +67,7 @@ class ResumeObserver(StepObserver):
         self._loaded: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self._numbers: set[tuple[str, int]] = set()
         self._suspects: list[Suspect] | None = None  # None: before the first batch
+        self._reads = ReadWatch()
         self._boundary: tuple[int, int] | None = None  # step and epoch, until the script goes on
 
     def before_restore(self) -> None:
@@ -94,10 +99,16 @@ class ResumeObserver(StepObserver):
         if self._suspects is None:
             self._suspects = []
             self._look_first()
+            self._reads = ReadWatch(one.watched for one in self._suspects if one.watched)
 
     def step_began(self, now_ns: int) -> None:
         """Note that the script has left the step boundary."""
         self._boundary = None
+
+    def before_optimizer(self) -> None:
+        """Stop watching reads: logging and evaluation follow the update."""
+        self._mute("before_optimizer")
+        self._reads.close()
 
     def before_snapshot(self) -> None:
         """Note the boundary, and look again once an update has shown what a step sets itself."""
@@ -108,6 +119,10 @@ class ResumeObserver(StepObserver):
     def before_finish(self) -> None:
         """Take the second look now, since no update follows."""
         self._look_again()
+
+    def close(self) -> None:
+        """Stop watching reads, if no update has come."""
+        self._reads.close()
 
     def _with_inventory(self, step: int, small: SmallState) -> SmallState:
         return self._add_inventory(step, small) or small
@@ -122,9 +137,9 @@ class ResumeObserver(StepObserver):
 
         def read() -> dict[str, Any]:
             head = {"version": VERSION, "launch": launch, "complete": pending.complete}
-            return head | {"entries": pending.entries()}
+            return head | {"entries": pending.entries(), "unstorable": pending.unstorable}
 
-        nbytes = pending.nbytes + len(launch.encode()) + _ENTRY_BYTES
+        nbytes = pending.nbytes + len(pending.unstorable) + len(launch.encode()) + _ENTRY_BYTES
         return with_entry(small, "inventory", read, nbytes, pending.gpus)
 
     def _look_first(self) -> None:
@@ -138,7 +153,7 @@ class ResumeObserver(StepObserver):
             return
         if saved.get("version") not in (_UNLIMITED_VERSION, VERSION):
             return
-        stored = stored_entries(saved["entries"])
+        stored = stored_entries(saved["entries"], saved.get("unstorable", b""))
         incomplete, left_out = _not_examined(taken, stored, saved)
         for entry in (one for one in taken.entries if self._is_loaded_state(one.value)):
             stored.pop(label_digest(entry.label), None)
@@ -175,6 +190,7 @@ class ResumeObserver(StepObserver):
     def _look_again(self) -> None:
         if self.values is not None or self._suspects is None:
             return
+        self._reads.close()
         readings = {}
         if labels := {one.label for one in self._suspects if one.label}:
             taken = _inventories[self._run].take(self._run)
@@ -185,8 +201,18 @@ class ResumeObserver(StepObserver):
                 replace(one, if_unused=Severity.UNKNOWN) if one.label in unread else one
                 for one in self._suspects
             ]
-        found = (one.after_step(readings.get(one.label)) for one in self._suspects)
-        self.values = self._result([one for one in found if one is not None])
+        notes: list[Note] = []
+        bookkeeping: list[str] = []
+        for one in self._suspects:
+            if (found := one.after_step(readings.get(one.label))) is None:
+                continue
+            if one.watched is None or self._reads.was_read(one.watched):
+                notes.append(found)
+            elif one.if_unread is not None:
+                notes.append(replace(found, severity=min(found.severity, one.if_unread)))
+            else:
+                bookkeeping.append(found.subject)
+        self.values = replace(self._result(notes), bookkeeping=bookkeeping)
         self._values_compared(self.values)
 
     def provisional(self) -> ValuesResult | None:
@@ -203,14 +229,28 @@ class ResumeObserver(StepObserver):
     def _values_compared(self, values: ValuesResult) -> None:
         check = values.with_steps(RestartCheck(0, CheckOutcome.UNCHECKED, ""), compared=False)
         if check.outcome is CheckOutcome.DIFFERS:
-            note(f"warning: {alarm(check)}")
+            note(f"warning: {alarm(check)}{self._write_details(check)}")
         elif check.outcome is CheckOutcome.UNCHECKED and values.notes:
             remedy = check.remedy and f". {check.remedy}"
-            self._lifecycle.warn(f"the resumed run may differ: {check.reason}{remedy}")
+            more = self._write_details(check)
+            self._lifecycle.warn(f"the resumed run may differ: {check.reason}{remedy}{more}")
         elif values.left_out:
             self._lifecycle.warn(f"the resumed run is not fully checked: {values.about_left_out}")
-        elif values.logged:
-            self._lifecycle.warn(f"the training state is restored. {values.about_logs}")
+        elif values.about_logs:
+            more = self._write_details(check)
+            self._lifecycle.warn(f"the training state is restored. {values.about_logs}{more}")
+
+    def _write_details(self, check: RestartCheck) -> str:
+        """Write what a warning has no room for, since no event holds it; returns where it is."""
+        if not check.details:
+            return ""
+        name = f"state/check-rank{self._run.training.rank}.txt"
+        path = Path(self._generation.backend.run_dir, name)
+        with suppress(OSError):  # the warning has the first names all the same
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text("".join(f"{line}\n" for line in check.details), "utf-8")
+            return f"; all is in the run directory's {name}"
+        return ""
 
 
 def _not_examined(
@@ -227,8 +267,8 @@ def _not_examined(
     labels = list(taken.left_out)
     for entry, now in zip(taken.entries, taken.readings, strict=True) if why else ():
         then = stored.get(key := label_digest(entry.label))
-        if then is None:
-            labels += [] if saved["complete"] else [entry.label]
+        if then is None:  # no limit leaves out a buffer, but an earlier release has
+            labels += [] if saved["complete"] or entry.role is Role.BUFFER else [entry.label]
         elif is_earlier and now.has_objects and then.digest != short_digest(now):
             del stored[key]  # that search may have skipped other objects
     return why, [label.removeprefix("__main__:") for label in labels]
@@ -244,7 +284,7 @@ def _registered_state(run: RunState) -> dict[tuple[Severity, str], Reading]:
     }
     others |= {f"{k}.param_groups": v for k, v in groups_of(training.optimizers).items()}
     for name, model in training.models.items():
-        others |= {f"the buffer {name}.{key}": one for key, one in model.named_buffers()}
+        others |= {f"{BUFFER}{name}.{key}": one for key, one in model.named_buffers()}
     parts |= {(Severity.POSSIBLE, name): one for name, one in others.items()}
     walker = Walker(set(map(id, training.optimizers.values())), Budget(items=4096, nbytes=0))
     return dict(zip(parts, walker.of_each(parts.values()), strict=True))

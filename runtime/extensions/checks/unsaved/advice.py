@@ -9,10 +9,11 @@ from types import FunctionType
 
 import torch
 
-from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
+from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
-from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Look, Owner
+from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Look, Owner, is_plain
 from ftrain.runtime.state.kept_objects import (
+    can_keep,
     can_store,
     has_state,
     is_kept_in_parts,
@@ -51,7 +52,7 @@ def advice_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
     """How to save one value."""
     look, subject = script.look, name_of(finding)
     if finding.held is not None:
-        entry = _entry_for_held(finding.held, finding.name)
+        entry = "" if finding.unstorable else _entry_for_held(finding.held, finding.name)
         return Remedy(subject, entry=entry, other="" if entry else _obstacle(finding, look))
     if other := _obstacle(finding, look):
         return Remedy(subject, other=other)
@@ -59,6 +60,8 @@ def advice_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
     remedy = Remedy(subject, entry=_entry(finding) if look.has_trainer else "")
     if other := _registration(finding, look):
         return replace(remedy, other=other)
+    if finding.owner is not None and _may_not_exist_yet(finding, finding.owner, look):
+        return replace(remedy, entry=_entry(finding))  # ftrain.keep() would refuse it
     where, owner = _place(finding, script)
     return replace(remedy, where=where, owner=owner, name=finding.name)
 
@@ -70,7 +73,10 @@ def remedy_lines(remedies: Iterable[Remedy], entries: Sequence[str]) -> list[str
     for one in (one for one in distinct if one.where):
         kept.setdefault((one.where, one.owner), {})[one.name] = None
     lines = [f"{where}, add: {_call(owner, list(names))}" for (where, owner), names in kept.items()]
-    lines += (f"{one.subject}: {one.other}" for one in distinct if one.other)
+    others: dict[str, list[str]] = {}
+    for one in (one for one in distinct if one.other):
+        others.setdefault(one.other, []).append(one.subject)
+    lines += (f"{', '.join(subjects)}: {other}" for other, subjects in others.items())
     if added := [one.entry for one in distinct if one.entry]:
         either = all(one.entry and (one.where or one.other) for one in distinct)
         setting = f"'recovery.keep=[{','.join(dict.fromkeys([*entries, *added]))}]'"
@@ -95,6 +101,14 @@ def _call(owner: str, names: list[str]) -> str:
         quoted = ", ".join(f'"{name}"' for name in names)
         return f"ftrain.keep({owner}, {quoted})"
     return f"ftrain.keep(lambda: {names[0] if len(names) == 1 else '(' + ', '.join(names) + ')'})"
+
+
+def _may_not_exist_yet(finding: Finding, owner: Owner, look: Look) -> bool:
+    """Whether other code than its object's class adds the attribute, possibly in a hook."""
+    kind = type(owner.value)
+    if is_code(owner) or defines(kind, finding.name) or is_set_by_class(kind, finding.name):
+        return False
+    return finding.is_new or (look.has_trainer and not is_plain(owner.value))
 
 
 def _place(finding: Finding, script: ScriptAnalysis) -> tuple[str, str]:
@@ -131,7 +145,7 @@ def _holder_to_keep(finding: Finding, script: ScriptAnalysis) -> Finding | None:
     in_epochs = look.has_trainer or owner.parent is not None  # else each epoch can keep its own
     levels = script.levels if in_epochs else script.levels[:1]
     replaced = any(script.name(key) in level.may_set for level in levels)
-    exists = (id(value), finding.name) in look.values or is_set_by_class(type(value), finding.name)
+    exists = not finding.is_new or is_set_by_class(type(value), finding.name)
     if exists and not replaced:
         return None
     if owner.parent is None:
@@ -182,15 +196,13 @@ def _obstacle(finding: Finding, look: Look) -> str:
         return "it counts from the start again; use session.step, or session.batch_index"
     if _is_default_argument(finding.owner, finding.name):
         return "it is a default argument; move it into a variable, and keep that"
-    if has_state(type(value)) or can_store(value):
+    if can_keep(value) and not finding.unstorable:
         return ""
     if defines(type(value), "__next__"):
         if look.loader is None and not look.has_trainer:
             how = f"pass it as ftrain.Session(…, data={name}), and replace next({name}) in the loop"
             return f"an iterator's position can't be saved; {how} by the step's batch"
         return f"an iterator's position can't be saved; compute next({name}) from the step number"
-    if is_kept_in_parts(value) and any(kept_parts(value)):
-        return ""
     return (
         "ftrain can't store all of it; move the part that changes into an object with "
         f"state_dict() and load_state_dict(), and register that: {_register('name=that', look)}"

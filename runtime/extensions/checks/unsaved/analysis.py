@@ -40,7 +40,7 @@ from ftrain.runtime.state.values.objects import (
 from ftrain.runtime.state.values.walker import closure_scope, is_atom, parts_of_code
 
 # The hooks of the trainers that have a built-in adapter, in the order of their calls.
-_STEP_HOOKS = (
+STEP_HOOKS = (
     "get_batch_samples on_before_batch_transfer transfer_batch_to_device on_after_batch_transfer",
     "on_step_begin on_train_batch_start on_train_step_start",
     "training_step _prepare_inputs compute_loss forward",
@@ -54,7 +54,7 @@ _PERIODIC_HOOKS = (
     "prediction_step on_prediction_step validation_step on_validation_batch_end",
     "on_validation_epoch_end on_validation_end on_evaluate on_eval_end on_save",
 )
-_EPOCH_HOOKS = ("on_epoch_begin on_train_epoch_start", "on_epoch_end on_train_epoch_end")
+EPOCH_HOOKS = ("on_epoch_begin on_train_epoch_start", "on_epoch_end on_train_epoch_end")
 STATE_METHODS = (
     "state_dict",
     "state",
@@ -95,6 +95,11 @@ class ScriptAnalysis:
         """What one step does, then one iteration of each loop around it."""
         self.derived = self._find_derived()
         """What the set-up computes from the restored step or state."""
+
+    @property
+    def loops(self) -> list[ast.For | ast.While]:
+        """The script's loops around the step, innermost first; none under a trainer."""
+        return [loop for loop, _ in self._loops]
 
     # ---- live values
 
@@ -243,7 +248,7 @@ class ScriptAnalysis:
     def _trainer_levels(self) -> list[Accesses]:
         step, of_methods = Accesses(), self._liveness.of_methods
         self._liveness.of_forward()
-        for hooks in _STEP_HOOKS:
+        for hooks in STEP_HOOKS:
             step.then(of_methods(hooks.split()))
         step.periodic -= of_methods(["forward"]).periodic
         periodic, epoch = Accesses(), Accesses()
@@ -251,7 +256,7 @@ class ScriptAnalysis:
             periodic.then(of_methods(hooks.split()))
         periodic.periodic |= periodic.written
         step.then(periodic, always=False)
-        start, end = (of_methods(hooks.split()) for hooks in _EPOCH_HOOKS)
+        start, end = (of_methods(hooks.split()) for hooks in EPOCH_HOOKS)
         for part in (start, step, end):
             epoch.then(part)
         epoch.periodic |= start.written | end.written

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from ftrain.runtime.extensions.checks.unsaved.analysis import STATE_METHODS, ScriptAnalysis
+from ftrain.runtime.extensions.checks.unsaved.bookkeeping import Bookkeeping
 from ftrain.runtime.extensions.checks.unsaved.influence import names_time
 from ftrain.runtime.extensions.checks.unsaved.library_objects import reads_own_writes
 from ftrain.runtime.extensions.checks.unsaved.program import Name, last_name
@@ -57,6 +58,14 @@ class Finding:
     derived: bool = False  # the script computes it again, unless other findings are restored
     elsewhere: bool = False  # its scope is a module or a function that is not on the stack
     held: HeldObject | None = None
+    is_new: bool = False  # an attribute that did not exist before the first step
+    unstorable: bool = False  # the saved run had a value there that no snapshot can hold
+
+    @property
+    def kind(self) -> type | None:
+        """The class of the object that has this attribute; None for a variable."""
+        holder = self.held or self.owner
+        return type(holder.value) if holder else None
 
 
 class Findings:
@@ -65,6 +74,7 @@ class Findings:
     def __init__(self, script: ScriptAnalysis, samples: Sequence[Sample]) -> None:
         self._script, self._look, self._samples = script, script.look, samples
         self._kept = KEPT.in_parts()
+        self._bookkeeping = Bookkeeping(script)
         self._program, self._influence = script.program, script.influence
         self._levels, self._derived = script.levels, script.derived
 
@@ -75,7 +85,18 @@ class Findings:
         ]
         found += [*self._variables(), *self._attributes(), *self._of_libraries()]
         owners = {id(one.owner) for one in found if one.owner is not None and not one.derived}
-        return (one for one in found if not one.derived or id(one.owner) in owners)
+        found = [one for one in found if not one.derived or id(one.owner) in owners]
+        return (one for one in found if not self._is_bookkeeping(one))
+
+    def _is_bookkeeping(self, finding: Finding) -> bool:
+        """Whether that is true of the attribute, or of all that has changed in its object."""
+        if finding.kind and self._bookkeeping.covers(finding.kind, finding.name):
+            return True
+        objects = self._look.held_objects
+        inside = (key for key in self._look.held if objects[key[0]].value is finding.value)
+        changed = [name for label, name in inside if any(self._changes((label, name)))]
+        kind = type(finding.value)
+        return bool(changed) and all(self._bookkeeping.covers(kind, name) for name in changed)
 
     def _carries_over(self, key: tuple[Any, str], name: Name, *, own_code: bool = True) -> bool:
         value, samples = self._look.values[key], self._samples
@@ -158,7 +179,9 @@ class Findings:
                     skipped.add((key, attribute))
                     own_code = is_scripts(module_of(kind)) or not family
                     if self._carries_over((key, attribute), name, own_code=own_code):
-                        yield Finding(attribute, value, "", owner, derived=name in self._derived)
+                        is_new = (key, attribute) not in self._samples[0].summaries
+                        derived = name in self._derived
+                        yield Finding(attribute, value, "", owner, derived=derived, is_new=is_new)
 
     def _is_private(self, variable: Name) -> bool:
         """Whether the object in this variable is made in each step, or restored."""
