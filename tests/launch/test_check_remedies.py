@@ -1,7 +1,11 @@
 """Each remedy for a repeated step that differs, and that for an epoch's object after a kill."""
 
+import re
+
 import pytest
 from launching import launched
+
+from ftrain.launch.reporting.report import show_report
 
 pytestmark = pytest.mark.end_to_end
 # It follows all remedies.  The flaws keep their state in ``sys``, which no inventory looks into.
@@ -79,6 +83,33 @@ def test_a_flaw_that_only_the_repeated_step_shows_draws_its_remedy(tmp_path, fla
 def test_with_all_remedies_a_kill_changes_nothing(tmp_path):
     expected, _ = finished(tmp_path / "whole", SCRIPT)
     assert finished(tmp_path / "killed", SCRIPT, "exact")[0] == expected
+
+
+def test_a_buffer_that_the_first_step_overwrites_is_named_before_the_optimizer_state(tmp_path):
+    source = SCRIPT.replace(FIRST_STEP, "model[1].running_mean.fill_(9)")
+    source = source.replace(
+        "    loss.backward", "    (loss * model[1].running_mean.sum()).backward"
+    )
+    _, shown = finished(tmp_path / "job", source, "differs")
+    assert "NOT EXACT: the buffer model['1.running_mean'] and optimizer/" in shown
+    assert "Remedy: don't reset buffers" in shown
+
+
+def test_the_report_has_the_whole_remedy_for_many_values(tmp_path, capsys):
+    names = [f"moving_average_{number}" for number in range(60)]
+    source = SCRIPT.replace("sys.calls, count =", f"{' = '.join(names)} = 1\nsys.calls, count =")
+    source = source.replace("sys.decay + count", " + ".join(["count", *names]))
+    source = source.replace("    count += 1", "".join(f"    {one} += 1\n" for one in names))
+    _, shown = finished(tmp_path / "lost", source, "differs")
+    (alarm,) = re.findall(r".*NOT EXACT.*", shown)
+    assert len(alarm) <= 5 * 100
+    show_report(str(tmp_path / "lost/run"))
+    report = capsys.readouterr().out
+    assert re.findall(r"^ +differs: (.*)", report, re.M) == names
+    (line,) = re.findall(r"remedy: before the training loop, add (.*)", report)
+    fixed = source.replace("for step, batch in", f"{line}\nfor step, batch in")
+    expected, _ = finished(tmp_path / "whole", source)
+    assert finished(tmp_path / "kept", fixed, "exact")[0] == expected
 
 
 EPOCHS = """

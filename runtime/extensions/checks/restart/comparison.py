@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
@@ -140,7 +140,8 @@ class Comparison:
                 causes = [one for one in small if not one.computed]
                 # The forward pass has changed a buffer before the update has changed the rest.
                 if buffer := next((one for one in small if one.subject.startswith(BUFFER)), None):
-                    tensor = replace(tensor, subject=f"{buffer.subject} and {tensor.subject}")
+                    subject = f"{buffer.subject} and {tensor.subject}"
+                    tensor = Difference(subject, f"{buffer.remedy}, or else {tensor.remedy}")
                 found = [*causes, *([self._first[1]] if self._first else []), tensor]
         if found:
             return self._differs(now.step, found[0], of_state=True)
