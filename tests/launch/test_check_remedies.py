@@ -103,6 +103,11 @@ def test_the_report_has_the_whole_remedy_for_many_values(tmp_path, capsys):
     _, shown = finished(tmp_path / "lost", source, "differs")
     (alarm,) = re.findall(r".*NOT EXACT.*", shown)
     assert len(alarm) <= 5 * 100
+    (tmp_path / "kill").touch()
+    with launched(tmp_path, source, "recovery.check=stop", checks="differs") as stopped:
+        assert stopped.wait() == 2
+    (error,) = re.findall(r"ftrain: .*recovery.check is stop.*", stopped.shown)
+    assert len(error.replace(str(tmp_path), "")) <= 5 * 100
     show_report(str(tmp_path / "lost/run"))
     report = capsys.readouterr().out
     assert re.findall(r"^ +differs: (.*)", report, re.M) == names

@@ -48,6 +48,7 @@ class ValuesResult:
     left_out: Sequence[str] = ()  # what was not examined, because the inventory's work is limited
 
     bookkeeping: Sequence[str] = ()  # lost values of libraries, which no step reads
+    room: int = CHARACTERS_MAX  # for the reason and the remedy
 
     @property
     def about_left_out(self) -> str:
@@ -132,11 +133,11 @@ class ValuesResult:
             after = f" on rank {self.rank}"
             names, remedy = self._fitted(causes, advice, len(after))
             reason = names + after
-            if effect and len(f"{reason}, and {effect}{remedy}") <= CHARACTERS_MAX:
+            if effect and len(f"{reason}, and {effect}{remedy}") <= self.room:
                 reason += f", and {effect}"
         else:
-            reason = shortened(effect, CHARACTERS_MAX // 2)
-            remedy = short_remedy(advice, self.entries, CHARACTERS_MAX - len(reason))
+            reason = shortened(effect, self.room // 2)
+            remedy = short_remedy(advice, self.entries, self.room - len(reason))
         check = _conclusive(steps, CheckOutcome.DIFFERS, reason, remedy)
         check = replace(check, conclusive=bool(lost) or steps.conclusive)
         return self._with_details(check, [*lost, *doubts], advice, effect)
@@ -146,7 +147,7 @@ class ValuesResult:
     ) -> tuple[str, str]:
         """The names and the remedy, beside ``taken`` characters.  One name comes before the
         remedy, and that before further names."""
-        room = CHARACTERS_MAX - taken
+        room = self.room - taken
         subjects = [one.subject for one in notes]
         remedy = short_remedy(advice, self.entries, max(0, room - len(listed(subjects, 0))))
         return listed(subjects, room - len(remedy)), remedy

@@ -32,6 +32,7 @@ from ftrain.runtime.extensions.checks.restart.inventory import (
 from ftrain.runtime.extensions.checks.restart.lost_values import Suspect, Suspects, restored_numbers
 from ftrain.runtime.extensions.checks.restart.reads import ReadWatch
 from ftrain.runtime.extensions.checks.restart.results import ValuesResult
+from ftrain.runtime.extensions.checks.restart.wording import CHARACTERS_MAX, STOP_CHARACTERS_MAX
 from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.optimizer_state import first_state
 from ftrain.runtime.state.resume_notes import BUFFER, NOTES, Note, Severity
@@ -224,7 +225,9 @@ class ResumeObserver(StepObserver):
         for one in NOTES:  # nobody changes a job between two of its restarts on purpose
             by_itself = one.severity is Severity.CHANGED and self._same_job
             notes.append(replace(one, severity=Severity.UNKNOWN) if by_itself else one)
-        return replace(self._first, notes=notes)
+        stops = self._generation.environment.config.recovery.check == "stop"
+        room = STOP_CHARACTERS_MAX if stops else CHARACTERS_MAX
+        return replace(self._first, notes=notes, room=room)
 
     def _values_compared(self, values: ValuesResult) -> None:
         check = values.with_steps(RestartCheck(0, CheckOutcome.UNCHECKED, ""), compared=False)

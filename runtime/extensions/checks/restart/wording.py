@@ -13,6 +13,7 @@ from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, remedy_lines
 
 # For a reason and a remedy.  With the words around them that is five lines of 100 columns.
 CHARACTERS_MAX = 350
+STOP_CHARACTERS_MAX = 240  # the error of recovery.check=stop has more words around them
 _NAMES_MAX = 5
 _NAMES_CHARACTERS_MAX = 150
 _NAME_CHARACTERS_MAX = 90
