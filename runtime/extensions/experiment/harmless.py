@@ -43,13 +43,11 @@ PROCESS = _names(
     api_key password max_time"""
 )
 # A record has these apart from the settings, with rules of their own.
-COMPARED_APART = _names(
-    "max_steps num_train_epochs max_epochs seed per_device_train_batch_size"
-)
+COMPARED_APART = _names("max_steps num_train_epochs max_epochs seed per_device_train_batch_size")
 # Where the model is from.  Its weights are compared instead.
 ORIGIN = _names(
     """_name_or_path name_or_path base_model_name_or_path revision architectures auto_map
-    auto_mapping transformers_version peft_version"""
+    auto_mapping model_type transformers_version peft_version"""
 )
 # They decide the result of a trainer that stops early, or keeps its best checkpoint.
 _SELECTING = re.compile(

@@ -13,7 +13,7 @@ from typing import Any
 
 import xxhash
 
-from ftrain.runtime.extensions.checks.unsaved.influence import _is_logging as is_logging
+from ftrain.runtime.extensions.checks.unsaved.influence import is_logging
 from ftrain.runtime.extensions.checks.unsaved.program import chain, last_name, mutates, words
 
 _TRAINING = {"train", "step", "backward", "forward", "fit", "update"}

@@ -128,7 +128,10 @@ def test_what_reaches_only_logs_or_follows_the_loop_changes_nothing(launch, caps
     first = launch()[1]
     harmless = "--every=3", "--flops=9", "--title=b", "--samples=5"
     assert launch(*harmless) == ([], first)
-    assert launch(edit=("        print(", "        print('more')\n        print(1, ")) == ([], first)
+    assert launch(edit=("        print(", "        print('more')\n        print(1, ")) == (
+        [],
+        first,
+    )
     assert launch(edit=("session.close()", "session.close()\ntorch.save(1, 'out')")) == ([], first)
     monkeypatch.setattr("socket.gethostname", lambda: "another-host")
     Path("elsewhere").mkdir()

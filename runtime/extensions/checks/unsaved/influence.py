@@ -85,7 +85,7 @@ class Influence:
         for self._scope in program.scopes:
             self._block(self._scope.body, {(self._scope.key, "<runs>")})
         for scope in program.scopes:
-            if scope.name == "forward" or not (scope in self.called or _is_logging(scope.name)):
+            if scope.name == "forward" or not (scope in self.called or is_logging(scope.name)):
                 self._sources[_EFFECT].add((scope.key, "<result>"))
         # What a logging function does with its arguments counts only if other code reads that.
         self.relevant = _reachable([_EFFECT], self._sources, self._to_loggers)
@@ -180,7 +180,7 @@ class Influence:
         self._sources[name] |= read if stays else read | {self._receivers}
 
     def _effect(self, read: set[Name]) -> None:
-        effect = _LOGGERS_EFFECT if _is_logging(self._scope.name) else _EFFECT
+        effect = _LOGGERS_EFFECT if is_logging(self._scope.name) else _EFFECT
         self._sources[effect] |= read | {self._receivers}
 
     @property
@@ -202,7 +202,7 @@ class Influence:
             self._write_into(node.func.value, read, is_own=harmless or is_method)
         elif name in _COLLECTIVES and node.args and not harmless:
             self._write_into(node.args[0], read)
-        elif not (harmless or callees or _is_logging(self._scope.name)):
+        elif not (harmless or callees or is_logging(self._scope.name)):
             self._effect(read)
 
     # ---- expressions
@@ -245,8 +245,8 @@ class Influence:
             if not inherited:
                 self.called.add(callee)
             read.add((callee.key, "<result>"))
-            self._pass(given, callee, self._to_loggers if _is_logging(name) else self._sources)
-            if not _is_logging(name):
+            self._pass(given, callee, self._to_loggers if is_logging(name) else self._sources)
+            if not is_logging(name):
                 shares = callee.family in self._sharing or not callee.is_method
                 self._sources[callee.key, "<runs>"] |= control | receiver if shares else control
                 self._sources[callee.key, "<self>"] |= receiver | {self._receivers}
@@ -273,7 +273,7 @@ class Influence:
         for part in chain(function):
             values = self._program.values(part, self._scope)
             made_by = [last_name(v.func) for v in values if isinstance(v, ast.Call)]
-            if "open" in made_by or any(map(_is_logging, (last_name(part), *made_by))):
+            if "open" in made_by or any(map(is_logging, (last_name(part), *made_by))):
                 return True
         return False
 
@@ -290,7 +290,8 @@ class Influence:
         return any(name in _CREATORS or self._program.family(name) for name in called)
 
 
-def _is_logging(name: str) -> bool:
+def is_logging(name: str) -> bool:
+    """Whether ``name`` suggests a print, a log or a tracker."""
     return not _LOGGING.isdisjoint(words(name))
 
 
