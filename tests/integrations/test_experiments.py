@@ -290,7 +290,7 @@ def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
         finished = files_in(second)
 
         resumed = launch("a", 0.1, 1)
-    assert "Check: exact" in resumed
+    assert "trainer 1 (Trainer, output outputs/" in resumed.partition(" continues from ")[0]
     assert files_in(second) == finished
     assert set(tmp_path.glob("outputs/*/*")) == {first, second}
     assert [(one / "result.txt").read_text()[0] for one in (first, second)] == ["a", "b"]

@@ -412,7 +412,8 @@ TRACKERS = _optional(
     "Functions of W&B, MLflow and TensorBoard that start a run or log a value, the default folders "
     "of Trainer and Lightning, and the clock of Hydra's `${now:...}`, to continue one run. With "
     "`--attach`, also those that name, delete or write the output folders and logs of "
-    "LLaMA-Factory, ms-swift and axolotl",
+    "LLaMA-Factory, ms-swift and axolotl. In a resumed run, `open` until the first step, to keep "
+    "the files of a folder that may be another experiment's",
 )
 TRAINER_FILES = _optional(
     "trainer_files",
@@ -429,9 +430,9 @@ DISK_SPACE = _optional(
 )
 FINGERPRINTS = _optional(
     "fingerprints",
-    "a resume does not notice other weights, and a complete run does not notice other data",
+    "a resume does not notice other weights or settings, nor a complete run other data",
     "`Module.load_state_dict` and transformers' `from_pretrained`, to see which weights the script "
-    "has loaded. Reads a few elements of each weight and dataset",
+    "has loaded. Reads a few elements of each weight and dataset, the settings and the source",
 )
 CACHED = _optional(
     "cached",

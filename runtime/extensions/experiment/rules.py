@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from ftrain.runtime.extensions.experiment.differences import Difference, listed
@@ -127,7 +127,8 @@ def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) 
     state is used only if nothing speaks against it, since no step would show a mistake."""
     if situation.retrained and (changes.frozen.meant or changes.trainable.meant):
         return Verdict.OTHER
-    elsewhere = changes.loop or changes.trainer or (changes.output and len(changes.texts()) > 1)
+    is_another = changes.output and len(changes.texts()) > 1 and not _is_branch(changes, situation)
+    elsewhere = changes.loop or changes.trainer or is_another
     if not (saved.ended or situation.seeded) and changes.texts() == [changes.loop]:
         return Verdict.OWN  # without a launcher, a script's own loop may continue a paused run
     if not (saved.ended or (saved.returned and elsewhere)):
@@ -147,6 +148,12 @@ def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) 
     return Verdict.REFUSED if stands_in(changes, situation) else Verdict.OWN
 
 
+def _is_branch(changes: Changes, situation: Situation) -> bool:
+    """Whether the user asks to continue with other settings, and has changed nothing else."""
+    rest = replace(changes, output="", settings="", batch="")
+    return situation.overrides and not (situation.restart or changes.meaning or rest.texts())
+
+
 def _judge_unfinished(
     saved: Identity, now: Identity, changes: Changes, situation: Situation
 ) -> Verdict:
@@ -158,7 +165,7 @@ def _judge_unfinished(
         trial = situation.restart and changes.settings
         if changes.trainer or changes.output or changes.model or changes.data or trial:
             return Verdict.OTHER
-    if changes.output and not situation.restart:
+    if changes.output and not (situation.restart or _is_branch(changes, situation)):
         loaded = changes.frozen.loaded or changes.trainable.loaded
         if changes.edited or changes.trainer or changes.model or changes.data or loaded:
             return Verdict.OTHER

@@ -301,7 +301,7 @@ def test_a_trainer_that_has_left_out_its_own_checkpoint_does_not_start_over():
 SAVED = Identity(trainer="T", loop={"i": "1", "fold": "1"}, position=1, limits=[10.0])
 LOADED, UNKNOWN = (OtherWeights(("w",), origin) for origin in (Origin.LOADED, Origin.UNKNOWN))
 RESTART, RETRAINED = Situation(restart=True), Situation(retrained=True)
-LATER = Situation()
+LATER, OVERRIDES = Situation(), Situation(overrides=True)
 
 
 @pytest.mark.parametrize(
@@ -316,6 +316,12 @@ LATER = Situation()
         ({"data": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
         ({"output": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
         ({"output": "x", "data": "x"}, {"limits": [20.0]}, LATER, OTHER, OTHER),  # a next stage
+        ({"output": "x", "settings": "x"}, {}, LATER, OTHER, OTHER),
+        ({"output": "x", "settings": "x"}, {"limits": [20.0]}, OVERRIDES, OWN, OWN),  # a branch
+        ({"settings": "x"}, {}, OVERRIDES, OWN, OTHER),
+        ({"settings": "x"}, {"limits": [20.0]}, LATER, OWN, OTHER),
+        ({"limits": "x"}, {"limits": [5.0]}, LATER, OWN, OTHER),
+        ({"limits": "x"}, {"limits": [0.0]}, LATER, OWN, OWN),  # it only exports
         ({"output": "x", "data": "x"}, {}, RESTART, REFUSED, OTHER),
         ({"output": "x", "trainable": UNKNOWN}, {}, RESTART, OWN, OTHER),
         ({"settings": "x"}, {}, RESTART, OWN, OTHER),  # a file was edited while the job ran
