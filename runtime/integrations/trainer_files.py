@@ -138,7 +138,7 @@ class Journal:
         for path, last in {one.path: one for one in later}.items():
             first, now = next(one for one in later if one.path == path), _stamp(path)
             is_ours = not (now and last.done) or not now.isdisjoint(last.after or ())
-            if not (is_ours and any(map(Path(path).is_relative_to, map(_absolute, folders)))):
+            if not (is_ours and _is_in(path, folders)):
                 continue
             if first.before is None:
                 self._take_away(last, first.before)
@@ -156,6 +156,16 @@ class Journal:
             self._drop_aside_before(min(one.step for one in later))
         self._forget(later)
         return missing
+
+    def disown_outside(self, folders: Collection[str]) -> None:
+        """Forget what is kept beside other folders than these: the run may be a copy."""
+
+        def is_foreign(path: str) -> bool:
+            return Path(path).parent.name == NEARBY and not _is_in(path, folders)
+
+        for change in self._content.changes:
+            change.backup = "" if is_foreign(change.backup) else change.backup
+        self._content.aside = {k: v for k, v in self._content.aside.items() if not is_foreign(k)}
 
     def _take_away(self, change: _Change, before: _Stamp) -> bool:
         """Move aside what was written since ``before``; returns whether the path is free now."""
@@ -305,6 +315,8 @@ class TrainerFiles:
             folder = Path(self._directory, JOURNAL_FOLDER + suffix)
             journal = Journal(folder, launch_of(environment), partial(room_maker, environment))
             self._open = journal, lifecycle
+            if is_later_launch(environment, journal.written_by):
+                journal.disown_outside(self._folders())
             # A run that doesn't start at step 0 has loaded one of the trainer's checkpoints.
             if count is None and (
                 lifecycle.run.own_step or is_later_launch(environment, journal.written_by)
@@ -356,6 +368,10 @@ class TrainerFiles:
         while lacks(Path(target), nbytes - _size(target)):  # other ranks may have begun
             if not room.make_room(Path(target)):
                 return
+
+
+def _is_in(path: str, folders: Collection[str]) -> bool:
+    return any(map(Path(path).is_relative_to, map(_absolute, folders)))
 
 
 def _absolute(path: str) -> str:

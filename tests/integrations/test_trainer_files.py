@@ -91,6 +91,23 @@ def test_a_copied_run_does_not_touch_the_original(out):
     assert files(out) == {"2": "2"}
 
 
+def test_a_copied_run_leaves_the_backups_beside_the_originals_files(out, monkeypatch):
+    def link_nearby(source, target, **options):
+        if "run" in Path(target).parts:
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        link(source, target, **options)
+
+    link = os.link
+    monkeypatch.setattr(os, "link", link_nearby)
+    rotate(out, range(1, 5), [2])
+    shutil.copytree("run", "copy")
+    copied = journal("copy")
+    copied.disown_outside(["other"])
+    copied.undo(2, ["other"])
+    assert journal().undo(2, ["out"]) == []
+    assert (out / "2").read_text() == "2"
+
+
 def test_a_kill_inside_a_change(out):
     (old := out / "checkpoint-1").mkdir()
     write(old / "weights", 1)

@@ -176,7 +176,10 @@ def test_each_field_of_a_lora_config_differs_or_is_listed():
     kept = {name for name in fields if found[name][1] is Verdict.OWN}
     assert kept == (fields & ORIGIN) | {"inference_mode"}
     resumed = {name for name in fields - kept if found[name][0] is Verdict.OWN}
-    assert resumed == {"lora_dropout", "init_lora_weights", "task_type", "runtime_config"}
+    assert resumed == {
+        *("lora_dropout", "init_lora_weights", "task_type", "runtime_config"),
+        *("target_modules", "target_parameters", "exclude_modules", "modules_to_save"),
+    }
 
 
 def test_an_unfinished_model_is_refused_only_if_its_weights_would_mean_something_else():

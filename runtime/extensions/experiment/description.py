@@ -200,7 +200,8 @@ class Description:
         if value is None or isinstance(value, bool | np.bool_ | torch.dtype):
             return str(value)
         if isinstance(value, int | float | np.integer | np.floating):
-            if 0 < value < 1e12 and abs(value - time.time()) < _CLOCK_DISTANCE_S:
+            may_be_time = 0 < value < 1e12 and value % 1000  # a round number is a count
+            if may_be_time and abs(value - time.time()) < _CLOCK_DISTANCE_S:
                 return UNKNOWN
             is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 1e15
             return str(int(value) if is_whole else value)
@@ -229,7 +230,9 @@ class Description:
         texts = list(map(self._plain, items))
         if None not in texts:
             known = list(map(str, texts))
-            text = f"[{', '.join(sorted(known) if isinstance(value, set | frozenset) else known)}]"
+            # A list of names often comes from a set, whose order differs in each process.
+            is_unordered = isinstance(value, set | frozenset) or all(type(s) is str for s in items)
+            text = f"[{', '.join(sorted(known) if is_unordered else known)}]"
             is_short = len(text) <= 2 * _SHOWN_MAX and DIGEST not in text
             # A list of paths has a name for each, so that a moved one is recognized.
             if len(items) > _ITEMS_MAX or not any(one[:1] == "/" for one in known):

@@ -28,10 +28,12 @@ _LIMITED = re.compile(
     re.IGNORECASE,
 )
 _LIMIT = re.compile(r"(^|\.)((max|num|n|total|train)_)*(epochs|steps|iters)$", re.IGNORECASE)
-# These settings of a model or an adapter change how it is trained, and not what it computes.
+# These settings of a model or an adapter change how it is trained, and not what it computes.  The
+# choice of an adapter's layers has several spellings, and shows in the parameters.
 _OF_TRAINING = re.compile(
     r"drop|init|cache|loss|checkpoint|token_id|dtype|attn_impl|mask_|noise|jitter|smoothing"
     r"|output_|return_|problem_type|max_position|max_length|label|task_|runtime_config|torch_"
+    r"|target_|exclude_|modules_to_save"
 )
 _OWN_LORA = re.compile(r"\w*lora\w*\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
 

@@ -55,7 +55,8 @@ class ExperimentObserver(StepObserver):
         self._first_step = self._run.step
         if experiment.call is not None and self._generation.environment.context is not None:
             PROGRAM.generation = self._generation
-        if experiment.call is None and experiment.unlike.texts():  # it may never enter its loop
+        # A Session's script may never enter its loop.
+        if experiment.call is None and experiment.comparison.unnamed.texts():
             PROGRAM.at_end(partial(_name_differences, weakref.ref(experiment)))
         if experiment.call is None or not self._is_first:
             return
@@ -81,7 +82,7 @@ class ExperimentObserver(StepObserver):
     def step_began(self, now_ns: int) -> None:
         """The run continues."""
         self._mute("step_began")
-        self._experiment.name_differences(trains=True)
+        self._experiment.comparison.name_differences(trains=True)
 
     def objection(self, *, regroup: bool) -> str:
         """A new process would have to pass the earlier trainers without the other ranks."""
@@ -98,7 +99,7 @@ class ExperimentObserver(StepObserver):
         """Leave what the next trainer needs."""
         experiment, history, step = self._experiment, self._history, self._run.step
         if self._first_step < 0 or experiment.call is None:
-            experiment.name_differences(trains=False)
+            experiment.comparison.name_differences(trains=False)
             return
         if self._run.finished:
             experiment.end()
@@ -228,7 +229,7 @@ class ExperimentObserver(StepObserver):
 
 def _name_differences(reference: weakref.ref[Experiment]) -> None:
     if (experiment := reference()) is not None:
-        experiment.name_differences(trains=False)
+        experiment.comparison.name_differences(trains=False)
 
 
 @observer(Order.PROGRESS + 3)

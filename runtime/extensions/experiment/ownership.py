@@ -24,16 +24,13 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
-from ftrain.runtime.base.patching.switches import guarded, is_on
+from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.extensions.experiment import messages, records
 from ftrain.runtime.extensions.experiment.changes import (
-    SOURCE_CHANGED,
     changes_of,
-    circumstances_of,
-    identify,
     place_of,
 )
-from ftrain.runtime.extensions.experiment.differences import OPTIMIZER, UNKNOWN, listed
+from ftrain.runtime.extensions.experiment.comparison import Comparison
 from ftrain.runtime.extensions.experiment.outputs import Outputs
 from ftrain.runtime.extensions.experiment.place import is_same_output
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
@@ -41,26 +38,17 @@ from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.rules import (
     Changes,
     Match,
-    OtherWeights,
     Situation,
     Verdict,
     best_match,
     is_extended,
-    is_shortened,
     judge,
     stands_in,
-)
-from ftrain.runtime.extensions.experiment.set_up import (
-    LoopValues,
-    describe_set_up,
-    lines_of_callers,
 )
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import Owner, ReadSaved
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.restore.from_files import FileRestoration
 from ftrain.runtime.step.restore.restorer import file_readers, restore
@@ -129,15 +117,13 @@ class Experiment(Owner):
         self.choice: Choice | None = None
         self.earlier: list[Record] = []  # on rank 0
         self.doubt = ""  # why the restored state can't be the result, if no step follows
-        self.unlike = Changes()  # that the restored state is used with, until they are named
         self.histories: Histories | None = None
         self.is_trainer = call is not None
         self.reads_plan = not (history.has_trained and environment.context is not None)
         self._run, self._is_open, self._first_step = run, False, 0
-        self._arguments = TrainerCall(parts={"Session": arguments})
-        self._set_up_lines = {} if call else lines_of_callers()
-        self._now, self._weights = identify(run, call or TrainerCall(), history.count, environment)
-        self._descriptions: dict[bool, dict[str, str]] = {}  # by whether it is in full
+        described = call or TrainerCall(parts={"Session": arguments})
+        self.comparison = Comparison(run, environment, described, history)
+        self._now = self.comparison.now
         self._continuing = self._now  # with the description that the own record was compared with
         attach = environment.context is not None and environment.config.launch.attach
         self.record = Record(identity=self._now, launch=launch_of(environment), attach=attach)
@@ -239,7 +225,8 @@ class Experiment(Owner):
         if own is not None:
             self.record = self._continued(own)
         else:
-            self.record = replace(self.record, identity=self._described(None, Situation()))
+            identity = self.comparison.described(None, Situation())
+            self.record = replace(self.record, identity=identity)
         if choice.source is Source.NEWEST:
             self.earlier, offset = self._saved[:-1], self.record.offset
         else:
@@ -256,19 +243,17 @@ class Experiment(Owner):
             run.total_steps += offset
         if choice.finished:
             run.total_steps = min(run.step, run.total_steps or run.step)
-        self._weights = None  # its views would keep GPU memory allocated
-        self._descriptions.clear()
-        (self.call or self._arguments).parts = {}
+        self.comparison.release()
         for text in self._notes:
             note(text)
         if self.call is not None:  # a Session's loop may yet be refused
-            self.name_differences(trains=not choice.finished)
+            self.comparison.name_differences(trains=not choice.finished)
 
     def _continued(self, own: Record) -> Record:
         """``own`` updated for this launch.  The weights stay those that training began with."""
-        accepted = own.accepted
-        if self._weights and own.identity.weights != self._now.weights:
-            accepted = tuple(dict.fromkeys((self._weights.digest, *accepted)))[:_ACCEPTED_MAX]
+        accepted, weights = own.accepted, self.comparison.weights
+        if weights and own.identity.weights != self._now.weights:
+            accepted = tuple(dict.fromkeys((weights.digest, *accepted)))[:_ACCEPTED_MAX]
         data = self._now.data or own.identity.data
         return replace(
             own,
@@ -309,7 +294,7 @@ class Experiment(Owner):
         outputs = Outputs.read(self.directory)
 
         def compare(record: Record, situation: Situation) -> Changes:
-            changes = self._changes(record, situation, read if record is newest else None)
+            changes = self.comparison.changes(record, situation, read if record is newest else None)
             if situation.restart or changes.loop or changes.output or changes.settings:
                 return changes
             return changed(changes, gone=self._missing_output(record, outputs))
@@ -407,49 +392,11 @@ class Experiment(Owner):
 
     # ---- each rank's check
 
-    def _described(self, saved: Record | None, situation: Situation) -> Identity:
-        """This set-up, to compare with ``saved``.  A restart reads little, and takes the rest."""
-        now, before = self._now, saved.identity if saved else Identity()
-        if self.call is not None and self.environment.rank:  # rank 0 decides for a trainer
-            return now
-        is_same_place = (before.position, before.world_size) == (now.position, now.world_size)
-        in_full = not (situation.restart and is_same_place and before.configuration)
-        if in_full not in self._descriptions:
-            describe = guarded(FINGERPRINTS)(describe_set_up)
-            found = describe(self._run, self.call or self._arguments, in_full=in_full)
-            written = dict.fromkeys(self.history.written, UNKNOWN)
-            self._descriptions[in_full] = {} if found is None else found | written
-        found = self._descriptions[in_full]
-        if in_full:
-            return replace(now, configuration=found)
-        configuration = before.configuration | found
-        return replace(now, configuration=configuration, loop_values=before.loop_values)
-
-    def _changes(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Changes:
-        now, weights = self._described(saved, situation), self._weights
-        changes = changes_of(saved.identity, now, situation)
-        if not self._compares_settings(saved):
-            changes = changed(changes, settings="", differences=())
-        if weights is None or saved.identity.weights == now.weights:
-            return changes
-        frozen, trainable = weights.compare(saved.identity.weights, None)
-        decides = frozen or stands_in(Changes(trainable=trainable), situation)
-        if decides and read is not None and not changes.output:
-            frozen, trainable = weights.compare(saved.identity.weights, read)
-        if weights.digest in saved.accepted:  # the run has trained on under this very set-up
-            return changes
-        return changed(changes, frozen=frozen, trainable=trainable)
-
-    def _compares_settings(self, saved: Record) -> bool:
-        """After a resize, only rank 0 surely has a record of its own."""
-        is_own = saved.identity.world_size == self._now.world_size and self.call is None
-        return is_on(FINGERPRINTS) and (is_own or self.environment.rank == 0)
-
     def _check(self, saved: Record, own_step: int, read: ReadSaved) -> None:
         assert self.choice is not None
         situation = self._situation(saved)
-        changes, total = self._changes(saved, situation, read), self._run.total_steps
-        self._continuing = self._described(saved, situation)
+        changes, total = self.comparison.changes(saved, situation, read), self._run.total_steps
+        self._continuing = self.comparison.described(saved, situation)
         if changes.model:
             return  # the restore says which parameter differs
         if stands_in(changes, situation):
@@ -459,20 +406,9 @@ class Experiment(Owner):
             self.refuse(self.doubt)
         if changes.frozen.loaded or changes.meaning:
             self.refuse(messages.refusal(self.environment, saved, changes, complete=False))
-        if changes.frozen and self._speaks:
+        if changes.frozen and self.comparison.speaks:
             self._notes.append(messages.frozen_replaced(self.environment, changes.frozen))
-        # The restore reports other samples itself.
-        of_weights = stands_in(Changes(trainable=changes.trainable), situation)
-        of_weights |= complete and changes.trainable.meant
-        self.unlike = changed(
-            changes if not situation.restart else Changes(),
-            settings=changes.settings,
-            differences=changes.differences,
-            trainer="",
-            data=changes.data if changes.data.startswith(SOURCE_CHANGED) else "",
-            frozen=OtherWeights(),
-            trainable=changes.trainable if of_weights else OtherWeights(),
-        )
+        self.comparison.restores_with(changes, situation, complete=complete)
 
     def check_late(self, change: str) -> None:
         """Raise StateError if a complete trainer's loader, which it creates only after the restore,
@@ -484,65 +420,32 @@ class Experiment(Owner):
 
     def refuse(self, text: str) -> NoReturn:
         """Raise StateError, and leave the saved experiment's files as they were."""
-        self.unlike = Changes()
+        self.comparison.unnamed = Changes()
         if self.histories is not None:
             self.histories.put_back()
         raise StateError(text)
 
-    # ---- differences that don't change the choice
+    # ---- a Session's loop
 
     def loop_began(self) -> None:
-        """Describe a Session's loop, and compare it with that of the saved run."""
+        """Record what the loop reads."""
         own, identity = self._own, self.record.identity
-        if self.call is not None or self.skips_loop or identity.loop_values:
-            return
-        if (values := guarded(FINGERPRINTS)(LoopValues)(self._run, self._set_up_lines)) is None:
-            return
-        self.record = replace(self.record, identity=replace(identity, loop_values=values.stored()))
-        if own is None or not self._compares_settings(own):
-            return
-        circumstances = circumstances_of(own.identity, identity, self._situation(own))
-        compare = guarded(FINGERPRINTS)(values.differences)
-        if found := compare(own.identity.loop_values, circumstances):
-            found = [*self.unlike.differences, *found]
-            self.unlike = changed(self.unlike, settings=listed(found), differences=tuple(found))
+        if self.call is None and not (self.skips_loop or identity.loop_values):
+            values = self.comparison.loop_values(own, self._situation(own) if own else Situation())
+            self.record = replace(self.record, identity=replace(identity, loop_values=values or {}))
 
     def require_same(self) -> None:
         """The loop has ended without a step: raise StateError if it is not the saved run's."""
         if self.doubt:
             self.refuse(self.doubt)
         own = self._own
-        if self.call is not None or self.skips_loop or own is None or not is_on(FINGERPRINTS):
+        if self.call is not None or self.skips_loop or own is None or self._situation(own).restart:
             return
-        changes = Changes(settings=self.unlike.settings)
-        if own.ended and self.unlike.limits and is_shortened(own.identity, self._now):
-            changes = changed(changes, limits=self.unlike.limits)
-        if (changes.settings or changes.limits) and not self._situation(own).restart:
-            self.refuse(messages.refusal(self.environment, own, changes, complete=True))
-
-    def name_differences(self, *, trains: bool) -> None:
-        """Say once how this launch differs, now that it is known to get the saved state."""
-        unlike, self.unlike = self.unlike, Changes()
-        found = unlike.differences
-        if trains:  # a higher limit is no other experiment
-            found = tuple(one for one in found if not one.raises_limit)
-        names = [one.name for one in found]
-        if not unlike.differences and unlike.settings:
-            names.append("the hyperparameters")
-        names += ["the seed"] * bool(unlike.seed) + ["the batch size"] * bool(unlike.batch)
-        NOTES.extend(Note(Severity.CHANGED, name) for name in names)
-        if trains and self._run.training.hyperparameters.message:  # which has named these
-            found = tuple(one for one in found if not one.name.startswith(OPTIMIZER))
-        unlike = changed(unlike, settings=listed(found))
-        if unlike.texts() and self._speaks:
-            note(messages.kept_despite(self.environment, unlike))
-
-    @property
-    def _speaks(self) -> bool:
-        return self.environment.rank == 0 or STAGE in self._run.training.objects
+        if text := self.comparison.refusal_of_loop(own):
+            self.refuse(text)
 
     def _situation(self, saved: Record) -> Situation:
-        return _situation(saved, self.call or self._arguments, self.history, self.environment)
+        return _situation(saved, self.call or TrainerCall(), self.history, self.environment)
 
 
 def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) -> bool:

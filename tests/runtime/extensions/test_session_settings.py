@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import ftrain
-from ftrain.runtime.extensions.experiment import ownership
+from ftrain.runtime.extensions.experiment import comparison
 from ftrain.runtime.session import forget_session
 from ftrain.runtime.state.resume_notes import NOTES, Severity
 
@@ -165,8 +165,8 @@ def test_a_higher_limit_continues_and_names_the_other_differences(launch, capsys
 
 def test_a_run_without_a_description_is_compared_by_its_hyperparameters(launch, monkeypatch):
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(ownership, "describe_set_up", lambda *_, **__: {})
-        earlier_release.setattr(ownership.LoopValues, "stored", lambda _: {})
+        earlier_release.setattr(comparison, "describe_set_up", lambda *_, **__: {})
+        earlier_release.setattr(comparison.LoopValues, "stored", lambda _: {})
         first = launch()[1]
     assert launch() == ([], first)
     with pytest.raises(ftrain.StateError, match=r"lr is 0\.2, and was 0\.1"):
