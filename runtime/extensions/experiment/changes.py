@@ -116,6 +116,8 @@ def changes_of(saved: Identity, now: Identity, situation: Situation | None = Non
     if saved.configuration and now.configuration:
         circumstances = circumstances_of(saved, now, situation or Situation())
         found = differences(saved.configuration, now.configuration, circumstances)
+        # The loop's variables are a change of their own.
+        found = [one for one in found if one.name not in saved.loop or one.name not in now.loop]
         settings = listed(found)
     else:
         settings = _first_change(saved.settings, now.settings) if same_size else ""

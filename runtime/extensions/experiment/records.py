@@ -7,19 +7,20 @@ checkpoint directory is a copy without the weights' fingerprints, for reports.
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import zstandard
 from msgspec.structs import replace
 
 from ftrain.comms.atomic_file import write_atomically
 
 FILE = "trainers.json"
 _PLAIN_BYTES_MAX = 1 << 16
+_ZLIB_HEADER = b"\x78"  # no MessagePack array begins with it
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,13 +98,13 @@ def encode(records: Sequence[Record]) -> bytes:
     """Serialize the records for a snapshot."""
     encoded = msgspec.msgpack.encode(records)
     # A sweep's trainers have nearly the same configuration.
-    return zstandard.compress(encoded) if len(encoded) > _PLAIN_BYTES_MAX else encoded
+    return zlib.compress(encoded) if len(encoded) > _PLAIN_BYTES_MAX else encoded
 
 
 def decode(encoded: bytes) -> list[Record]:
     """What :func:`encode` was given."""
-    if encoded.startswith(zstandard.FRAME_HEADER):
-        encoded = zstandard.decompress(encoded)
+    if encoded.startswith(_ZLIB_HEADER):
+        encoded = zlib.decompress(encoded)
     return msgspec.msgpack.decode(encoded, type=list[Record])
 
 
