@@ -23,10 +23,11 @@ def changed_arguments(job: JobSpec) -> list[str]:
         before = json.loads(Path(job.run_dir, "job.json").read_bytes())["argv"]
         changes = difference_text(before[1:], job.argv[1:])
         if changes and checkpoint.enabled and DurableStore(checkpoint.dir).survey().versions:
-            return [
-                f"the script's arguments differ from the last launch: {changes}. The run in"
-                f" {job.run_dir} already has a checkpoint; {new_run_advice(job)}"
-            ]
+            text = f"the script's arguments differ from the last launch: {changes}"
+            if not job.config.launch.attach:  # a trainer may train anew by itself
+                text += f". The run in {job.run_dir} already has a checkpoint; "
+                text += new_run_advice(job)
+            return [text]
     return []
 
 

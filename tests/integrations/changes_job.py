@@ -133,6 +133,7 @@ outcomes = {"stopped": run(Path("unfinished"), stop_at=8), "plain": {}}
 outcomes |= {"finished": all_changes("finished"), "unfinished": all_changes("unfinished")}
 outcomes["after all"] = run(Path("unfinished, batch"), **CHANGES["batch, max_steps"])
 outcomes["back again"] = run(Path("finished, data"))
+outcomes["rate again"] = run(Path("unfinished, rate"), **CHANGES["rate"])
 outcomes["first again"] = run(Path("unfinished, output, rate"))
 unchecked = CHANGES["base, unchecked"]["config"]
 outcomes["alpha, unchecked"] = run(Path("unfinished, alpha"), alpha=64, config=unchecked)

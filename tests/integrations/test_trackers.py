@@ -2,6 +2,8 @@
 
 import os
 from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from framework_runs import FRAMEWORKS, HERE
@@ -12,6 +14,8 @@ from tracker_servers import MlflowServer, WandbServer
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, Skip, VersionId
 from ftrain.runtime.extensions.trackers import history as history_module
 from ftrain.runtime.extensions.trackers.history import FOLDER, History, forget_logged_values
+from ftrain.runtime.extensions.trackers.tool_outputs import wrap_lightning_cli
+from ftrain.runtime.extensions.trackers.wrapping import PATCHES
 
 OPTIONS = ("launch.threads_per_rank=1", "snapshot.finish_capture_s=10")
 
@@ -74,6 +78,31 @@ def test_a_record_of_an_earlier_release_has_only_the_number_of_skips(tmp_path):
     path.write_text('{"newest":{"loss":[11,1]},"skips":1,"replay_until":-1}')
     assert attempt(tmp_path, 3, 6, skips=(Skip(1),)) == []
     assert attempt(tmp_path, 3, 6, skips=(Skip(1), Skip(5))) == [3, 4, 5]
+
+
+@pytest.mark.slow
+def test_lightning_cli_overwrites_only_the_config_of_an_earlier_attempt(tmp_path):
+    from lightning.pytorch import cli
+
+    def attempt(run):
+        history = History(tmp_path / run, 0, RestorePlan(RestoreLevel.MEMORY, VersionId(1, 1)))
+        parser = SimpleNamespace(save=lambda config, path, **_: Path(path).write_text(config))
+        strategy = SimpleNamespace(broadcast=lambda value: value)
+        folders = {"log_dir": str(tmp_path), "default_root_dir": str(tmp_path)}
+        trainer = SimpleNamespace(**folders, is_global_zero=True, strategy=strategy)
+        with PATCHES, closing(history):
+            wrap_lightning_cli(history, cli)
+            try:
+                cli.SaveConfigCallback(parser, run).setup(trainer, None, "fit")
+            finally:
+                history.accept()
+
+    attempt("first")
+    attempt("first")
+    for _ in range(2):
+        with pytest.raises(RuntimeError, match="to NOT exist"):
+            attempt("other")
+    assert (tmp_path / "config.yaml").read_text() == "first"
 
 
 def test_a_run_directory_that_can_not_be_written_does_not_stop_logging(tmp_path, capsys):

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import inspect
+import os
 from types import SimpleNamespace
 
 import pytest
@@ -138,6 +139,21 @@ def test_only_what_follows_the_number_of_ranks_may_change_with_it(arguments):
     assert not trains(saved, of_arguments(edited(arguments, **follows), world_size=4))
     for other in ({"learning_rate": 0.1}, {"optim": "sgd"}):
         assert trains(saved, of_arguments(edited(arguments, **other), world_size=4))
+
+
+def test_a_path_is_the_same_in_any_spelling_and_after_a_move(arguments, tmp_path, monkeypatch):
+    def at(directory, path):
+        (tmp_path / directory).mkdir(exist_ok=True)
+        monkeypatch.chdir(tmp_path / directory)
+        return of_arguments(edited(arguments, teacher_path=path), directory=os.getcwd())
+
+    arguments.output_dir = "out"
+    saved = at("a", "models/one")
+    for same in (("a", "./models/one"), ("b", "../a/models/one"), ("b", "models/one")):
+        assert not trains(saved, at(*same))
+    assert not trains(saved, at("a", "/mounted/elsewhere/one"))
+    for other in (("a", "others/one"), ("a", "models/two")):
+        assert trains(saved, at(*other))
 
 
 def test_no_token_is_recorded(arguments):

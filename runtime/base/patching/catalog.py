@@ -410,7 +410,8 @@ TRACKERS = _optional(
     "trackers",
     "a restart may begin a new tracker run or output folder, and log steps twice",
     "Functions of W&B, MLflow and TensorBoard that start a run or log a value, the default folders "
-    "of Trainer and Lightning, and the clock of Hydra's `${now:...}`, to continue one run. With "
+    "of Trainer and Lightning, LightningCLI's `SaveConfigCallback`, and the clock of Hydra's "
+    "`${now:...}`, to continue one run. With "
     "`--attach`, also those that name, delete or write the output folders and logs of "
     "LLaMA-Factory, ms-swift and axolotl. In a resumed run, `open` until the first step, to keep "
     "the files of a folder that may be another experiment's",

@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from numbers import Real
 from typing import Any
 
+from msgspec.structs import replace
+
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
@@ -20,7 +22,7 @@ from ftrain.runtime.extensions.experiment.differences import (
 )
 from ftrain.runtime.extensions.experiment.place import is_same_output
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.extensions.experiment.records import Identity
+from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.rules import Changes, Situation
 from ftrain.runtime.extensions.experiment.weights import Weights
 from ftrain.runtime.state.data.dataset_summary import (
@@ -133,6 +135,13 @@ def changes_of(saved: Identity, now: Identity, situation: Situation | None = Non
         batch=_was("the batch size", saved.batch, now.batch) if same_size else "",
         limits=_limit_change(saved, now) if same_size else "",
     )
+
+
+def as_trained(saved: Record, situation: Situation) -> Identity:
+    """What a later launch is compared with.  A restart has the edits that were overruled again."""
+    if situation.restart or not saved.in_effect:
+        return saved.identity
+    return replace(saved.identity, configuration=saved.identity.configuration | saved.in_effect)
 
 
 def circumstances_of(saved: Identity, now: Identity, situation: Situation) -> Circumstances:

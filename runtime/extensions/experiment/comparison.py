@@ -12,6 +12,7 @@ from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.experiment import messages
 from ftrain.runtime.extensions.experiment.changes import (
     SOURCE_CHANGED,
+    as_trained,
     changes_of,
     circumstances_of,
     identify,
@@ -52,6 +53,7 @@ class Comparison:
         self._call = call
         self._written = history.written
         self._set_up_lines = {} if call.name else lines_of_callers()
+        self._edits_in_loop: set[tuple[float, float] | None] = set()
         self._descriptions: dict[bool, dict[str, str]] = {}  # by whether it is in full
 
     def described(self, saved: Record | None, situation: Situation) -> Identity:
@@ -75,7 +77,7 @@ class Comparison:
         """How this set-up differs from ``saved``, whose tensors ``read`` may give."""
         now = self.described(saved, situation)
         weights = self.weights
-        changes = changes_of(saved.identity, now, situation)
+        changes = changes_of(as_trained(saved, situation), now, situation)
         if not self._compares_settings(saved):
             changes = changed(changes, settings="", differences=())
         if weights is None or saved.identity.weights == now.weights:
@@ -108,6 +110,18 @@ class Comparison:
                 trainable=changes.trainable if of_weights else OtherWeights(),
             )
 
+    def overruled(self) -> dict[str, str]:
+        """After the restore: the saved values that it has put in place of the script's edits."""
+        hyperparameters = self._run.training.hyperparameters
+        if hyperparameters.overridden or not hyperparameters.message:
+            return {}
+        found = self.unnamed.differences
+        restored = [one for one in found if one.name.startswith("optimizer.")]
+        # A loop that reads the new value sets it again.  Other settings with it are its source.
+        edits = {one.numbers for one in restored} - {None} - self._edits_in_loop
+        values = {one.name: one.before or "None" for one in found if one.numbers in edits}
+        return values and values | {"scheduler.base_lrs": UNKNOWN}  # a new limit hides its edit
+
     def release(self) -> None:
         """The restore is over: drop what would keep GPU memory or the trainer allocated."""
         self.weights = None
@@ -121,6 +135,7 @@ class Comparison:
         if saved is not None and self._compares_settings(saved):
             circumstances = circumstances_of(saved.identity, self.now, situation)
             if found := values.differences(saved.identity.loop_values, circumstances):
+                self._edits_in_loop = {one.numbers for one in found}
                 both = (*self.unnamed.differences, *found)
                 self.unnamed = changed(self.unnamed, settings=listed(both), differences=both)
         return values.stored()

@@ -52,6 +52,8 @@ _SHOWN_MAX = 28  # characters
 _CLOCK_DISTANCE_S = 30 * 24 * 3600
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
 _DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
+_PATH_NAME = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
+_PATH = re.compile(r"[\w./-]{1,1024}")
 _RECORDS = (Namespace, SimpleNamespace, Sampler, torch.optim.lr_scheduler.LRScheduler)
 _EVALUATING = {"eval", "evaluate", "evaluation", "val", "validate", "validation", "metrics"}
 _NOT_TRAINING = {"test", "predict", "prediction", "generate", "log", "save", "load", "export"}
@@ -90,6 +92,7 @@ class Description:
         reads_code: bool = True,
     ) -> None:
         self.shows_text = shows_text
+        self.reads_arrays = True
         self.reads: dict[str, tuple[str, Read]] = {}  # by name: the module whose code reads it
         self._output = output
         self._selects = selects
@@ -121,6 +124,8 @@ class Description:
 
     def add(self, name: str, value: Any, depth: int = 0) -> None:
         """Add a value and its parts."""
+        if isinstance(value, str | os.PathLike) and _PATH_NAME.search(name):
+            value = _absolute(os.fsdecode(value))
         if (text := self._plain(value)) is not None:
             self.add_text(name, text)
         elif id(value) in self._seen or depth > _DEPTH_MAX or len(self._texts) >= _NAMES_MAX:
@@ -130,7 +135,7 @@ class Description:
         elif _is_mapping(value):
             self._add_mapping(name, value, depth + 1)
         elif isinstance(value, torch.Tensor | np.ndarray):
-            if not isinstance(value, torch.nn.Parameter):
+            if self.reads_arrays and not isinstance(value, torch.nn.Parameter):
                 self._arrays.append((name, value))
         elif isinstance(value, Settings):
             for one in (value.owner, *value.skipped):
@@ -369,6 +374,11 @@ def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tup
 
 def _is_environment(value: Any) -> bool:
     return module_of(type(value)) == "os" and isinstance(value, Mapping)
+
+
+def _absolute(path: str) -> str:
+    """One spelling of a path.  It need not exist, since the first launch may create it."""
+    return os.path.abspath(path) if _PATH.fullmatch(path) else path
 
 
 def _without_host(text: str) -> str:

@@ -47,6 +47,8 @@ class Difference:
     after: str | None
 
     def __str__(self) -> str:
+        if not (self.before and self.after) and self.name.endswith(f" {self.before or self.after}"):
+            return f"{self.name} is {'new' if self.after else 'gone'}"  # a class or a callback
         before, after = (one or "not set" for one in (self.before, self.after))
         if before.startswith(DIGEST) or after.startswith(DIGEST):
             return f"{self.name} has changed"
@@ -146,8 +148,10 @@ def _follows_size(one: Difference, growth: float) -> bool:
 
 def _is_same_path(before: str, after: str, directories: tuple[str, str]) -> bool:
     """Whether it is in the same place of another working directory, or was moved."""
-    if all(directories) and len(set(map(os.path.relpath, (before, after), directories))) == 1:
-        return True
+    if all(directories):
+        old, new = map(os.path.relpath, (before, after), directories)
+        if old == new or not (old.startswith("..") or new.startswith("..")):
+            return old == new or os.path.realpath(before) == os.path.realpath(after)
     same_name = os.path.basename(before) == os.path.basename(after)
     is_moved = not os.path.exists(before) or os.path.realpath(before) == os.path.realpath(after)
     return same_name and is_moved

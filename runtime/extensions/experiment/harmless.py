@@ -60,6 +60,7 @@ _FORMS = re.compile(
     r"(log|logs|logging|print|report|eval|val|valid|validation|test|save|ckpt|checkpoint|out|output"
     r"|run|cache)_?(every\w*|interval|steps|iters|freq|frequency|dir|folder|path|file|batch_size"
     r"|dataset|loader|dataloader)"
+    r"|(always_)?save_(checkpoints?|best|last|model)"
     r"|(use_)?(wandb|mlflow|tensorboard|swanlab|comet|neptune|clearml)(_\w+)?"
     r"|(\w+_)?(host|port|timeout|secret|api_key|password)"
 )

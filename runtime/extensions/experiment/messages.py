@@ -39,7 +39,7 @@ def refusal(
         )
     harm = "The saved weights would replace the script's"
     if complete:
-        harm = "Its training is complete, so its result would pass for this one's"
+        harm = "Its training is complete, so this launch would only return that result"
     same = "settings" if changes.settings or changes.limits else "weights and data"
     return (
         f"{run} has trained something else: {changes}. {harm}. To start a new run, {start}. To "

@@ -27,6 +27,7 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.extensions.experiment import messages, records
 from ftrain.runtime.extensions.experiment.changes import (
+    as_trained,
     changes_of,
     place_of,
 )
@@ -261,9 +262,13 @@ class Experiment(Owner):
             launch=self.record.launch,
             attach=self.record.attach,
             accepted=accepted,
+            in_effect=self._in_effect(own),
             ended=self.is_finished,
             returned=False,
         )
+
+    def _in_effect(self, own: Record) -> dict[str, str]:
+        return own.in_effect if self._situation(own).restart else self.comparison.overruled()
 
     # ---- rank 0's choice
 
@@ -432,7 +437,11 @@ class Experiment(Owner):
         own, identity = self._own, self.record.identity
         if self.call is None and not (self.skips_loop or identity.loop_values):
             values = self.comparison.loop_values(own, self._situation(own) if own else Situation())
-            self.record = replace(self.record, identity=replace(identity, loop_values=values or {}))
+            self.record = replace(
+                self.record,
+                identity=replace(identity, loop_values=values or {}),
+                in_effect=self._in_effect(own) if own else {},
+            )
 
     def require_same(self) -> None:
         """The loop has ended without a step: raise StateError if it is not the saved run's."""
@@ -466,9 +475,9 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
     now = Identity(**place_of(call, history.count, environment))
 
     def compare(record: Record, situation: Situation) -> Changes:
-        before = record.identity.configuration  # the rest of it is not known yet
-        known = replace(now, configuration=before and before | call.configuration)
-        return changes_of(record.identity, known, situation)
+        before = as_trained(record, situation)
+        known = before.configuration and before.configuration | call.configuration  # so far
+        return changes_of(before, replace(now, configuration=known), situation)
 
     match = _best(saved, now, call, history, environment, compare)
     if match is None or match.verdict is Verdict.OTHER:

@@ -60,6 +60,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     ended: bool = False  # this is its final state
     returned: bool = False  # its call has returned, if only after a pause or beyond this state
     checkpoint: tuple[int, int] | None = None  # fence and step of its state, once another follows
+    # The saved values that it has trained on with, where the configuration has other ones.
+    in_effect: dict[str, str] = {}
     accepted: tuple[str, ...] = ()  # digests of other initial weights that it has resumed over
 
     @property

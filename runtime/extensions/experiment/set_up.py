@@ -37,6 +37,7 @@ _LOOP = "the loop in "  # begins the name of its code
 _UNNAMED = "a value that the loop no longer has"
 _NOT_OF_GROUP = ("params", "param_names", "initial_lr")
 _INFERRED = ("problem_type", "dtype", "torch_dtype")  # by a forward pass or a save, if left out
+_WRAPPERS = ("DistributedDataParallel", "FullyShardedDataParallel", "OptimizedModule")
 _NOT_SETTINGS = ("trainer", "scaler", STAGE)  # among the registered objects
 
 
@@ -115,12 +116,14 @@ def _is_setting(name: str) -> bool:
 
 def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
     """Add the modules' classes and plain attributes.  One name stands for all of a class."""
+    found.reads_arrays = False  # a layer's are caches, or follow from its settings
     for layer in layers:
         kind = type(layer).__name__.removeprefix("FSDP")
-        found.add_text(f"the class {kind}", "in the model")
+        if kind in _WRAPPERS:
+            continue
+        found.add_text(f"the class {kind}", kind)
         held = found.settings_of(layer).items()
-        plain = {k: one for k, one in held if k not in ORIGIN and not torch.is_tensor(one)}
-        found.add_all(f"{kind}.", plain, depth=1)
+        found.add_all(f"{kind}.", {k: one for k, one in held if k not in ORIGIN}, depth=1)
 
 
 def _add_optimizers(found: Description, run: RunState) -> None:

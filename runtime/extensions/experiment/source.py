@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import linecache
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from types import FrameType, FunctionType
@@ -119,6 +119,8 @@ def _is_over_session(loop: _Loop) -> bool:
 def _code(nodes: tuple[ast.AST, ...]) -> Code:
     # A copy through text, since the original's line numbers are still needed.
     tree = _WithoutLogging().visit(ast.parse("\n".join(map(ast.unparse, nodes))))
+    names = (one for one in ast.walk(tree) if isinstance(one, ast.Name) and not _is_stored(one))
+    tree = _WithoutLogging(still_read={one.id for one in names}).visit(tree)
     inside = list(ast.walk(tree))
     assigned = {one.arg for one in inside if isinstance(one, ast.arg)}
     assigned |= {one.id for one in inside if isinstance(one, ast.Name) and _is_stored(one)}
@@ -187,8 +189,25 @@ def _item(holder: ast.AST, key: ast.AST) -> Read | None:
     return whole and Read(whole.variable, (*whole.steps, key.value), whole.attributes)
 
 
+def _trains(nodes: Iterable[ast.AST]) -> bool:
+    calls = (one for node in nodes for one in ast.walk(node) if isinstance(one, ast.Call))
+    return any(words(last_name(one.func)) & _TRAINING for one in calls)
+
+
 class _WithoutLogging(ast.NodeTransformer):
-    """Drops docstrings, assertions, calls that log or save, and the blocks that hold only those."""
+    """Drops docstrings, assertions, calls that log or save, and the blocks that hold only those.
+
+    With ``still_read`` it also drops the other variables' dicts, which were made to be saved.
+    """
+
+    def __init__(self, still_read: Collection[str] | None = None) -> None:
+        self._still_read = still_read
+
+    def visit_Assign(self, node: ast.Assign) -> ast.AST | None:
+        if self._still_read is None or not isinstance(node.value, ast.Dict) or _trains([node]):
+            return node
+        unread = (isinstance(t, ast.Name) and t.id not in self._still_read for t in node.targets)
+        return None if all(unread) else node
 
     def visit_Expr(self, node: ast.Expr) -> ast.AST | None:
         if not isinstance(node.value, ast.Call):
@@ -196,9 +215,7 @@ class _WithoutLogging(ast.NodeTransformer):
         names = list(map(last_name, chain(node.value.func)))
         if not any(is_logging(name) or "save" in words(name) for name in names):
             return node
-        given = (one for part in node.value.args for one in ast.walk(part))
-        inner = (last_name(one.func) for one in given if isinstance(one, ast.Call))
-        return node if any(words(name) & _TRAINING for name in inner) else None
+        return node if _trains(node.value.args) else None
 
     def visit_Assert(self, node: ast.Assert) -> None:
         return None

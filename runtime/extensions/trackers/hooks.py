@@ -39,6 +39,8 @@ def follow_trackers(context: RankContext) -> None:
         ("lightning.fabric.loggers.tensorboard", tensorboard_runs.wrap_lightning),
         ("pytorch_lightning.loggers.tensorboard", tensorboard_runs.wrap_lightning),
         ("lightning_fabric.loggers.tensorboard", tensorboard_runs.wrap_lightning),
+        ("lightning.pytorch.cli", tool_outputs.wrap_lightning_cli),
+        ("pytorch_lightning.cli", tool_outputs.wrap_lightning_cli),
         ("transformers.integrations.integration_utils", tensorboard_runs.wrap_trainer),
         ("hydra.core.utils", _wrap_hydra),
     ):

@@ -1,4 +1,4 @@
-"""LLaMA-Factory, ms-swift and axolotl: a restart continues their output folders and log files.
+"""LLaMA-Factory, ms-swift, axolotl and LightningCLI: a restart continues their folders and logs.
 
 Each takes a process for a new run unless it is given one of its own checkpoints.
 """
@@ -109,6 +109,32 @@ def _wrap_axolotl(history: History, module: ModuleType) -> None:
         if _was_used(history, "axolotl", cfg.output_dir) or rank_environment().rank:
             cfg = type(cfg)({**cfg, "auto_resume_from_checkpoints": True})
         return original(cfg, *args, **kwargs)
+
+
+def wrap_lightning_cli(history: History, module: ModuleType) -> None:
+    """LightningCLI raises if its folder has a ``config.yaml``, as an earlier attempt leaves it."""
+
+    @around(module.SaveConfigCallback, "setup")
+    def setup(original: Any, callback: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        name = history.next_name(f"LightningCLI {trainer.default_root_dir}")
+        with Patches(TRACKERS) as patches:
+            if history.recall(name):
+                history.reuses(f"/{callback.config_filename}")
+                _allow_overwrite(module, callback, patches)
+            original(callback, trainer, *args, **kwargs)
+        history.remember(name, "saved")  # not before: the file may be another program's
+
+
+def _allow_overwrite(module: ModuleType, callback: Any, patches: Patches) -> None:
+    """The callback's ``overwrite`` would skip a broadcast, and another rank may have no history."""
+
+    def get_filesystem(original: Any, *args: Any, **kwargs: Any) -> Any:
+        filesystem = original(*args, **kwargs)
+        patches.replace(filesystem, "isfile", lambda _: False)
+        return filesystem
+
+    patches.wrap(module, "get_filesystem", get_filesystem)
+    patches.wrap(callback.parser, "save", lambda save, *a, **k: save(*a, **k | {"overwrite": True}))
 
 
 def _was_used(history: History, tool: str, folder: str) -> bool:

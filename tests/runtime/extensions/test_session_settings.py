@@ -22,6 +22,7 @@ parser = argparse.ArgumentParser()
 for name, default in dict(
     lr=0.1, eps=1e-8, dropout=0.0, clip=1.0, smoothing=0.0, batch=4, steps=6, decay=0.9, noise=0.0,
     seed=0, weight=1.0, every=2, flops=1.0, title="a", samples=1, scale=1.0, skip=0, loss="mse",
+    save_every=3,
 ).items():
     parser.add_argument(f"--{name}", type=type(default), default=default)
 args = parser.parse_args()
@@ -65,6 +66,9 @@ for step, x in () if args.skip else session.steps():
     if step % args.every == 0 or step == first:
         speed = args.flops / (time.time() - began)
         print(args.title, host, speed)
+    if step % args.save_every == 0:
+        checkpoint = {"model": model.state_dict(), "args": args}
+        torch.save(checkpoint, "own.pt")
 session.close()
 result = model.out.weight.sum().item(), config.samples
 """
@@ -126,7 +130,7 @@ def test_each_edit_that_changes_the_weights_is_refused_and_named(launch, tmp_pat
 
 def test_what_reaches_only_logs_or_follows_the_loop_changes_nothing(launch, capsys, monkeypatch):
     first = launch()[1]
-    harmless = "--every=3", "--flops=9", "--title=b", "--samples=5"
+    harmless = "--every=3", "--flops=9", "--title=b", "--samples=5", "--save_every=1"
     assert launch(*harmless) == ([], first)
     assert launch(edit=("        print(", "        print('more')\n        print(1, ")) == (
         [],
@@ -161,6 +165,22 @@ def test_a_higher_limit_continues_and_names_the_other_differences(launch, capsys
     changed = {one.subject for one in NOTES if one.severity is Severity.CHANGED}
     assert changed == {"Dropout.p", "config.loss.weight"}
     assert launch("--steps=10", "--weight=2", "--dropout=0.5") == ([], result)
+
+
+def test_a_rate_that_the_restore_has_overruled_does_not_count_as_trained(launch, tmp_path):
+    launch()
+    result = launch("--steps=8", "--lr=0.2")[1]
+    with pytest.raises(ftrain.StateError, match=r"optimizer\.lr is 0\.2, and was 0\.1"):
+        launch("--steps=8", "--lr=0.2")
+    assert launch("--steps=8") == ([], result)
+    in_loop = (
+        "    optimizer.step()",
+        "    optimizer.param_groups[0]['lr'] = args.lr; optimizer.step()",
+    )
+    other = {"edit": in_loop, "RUN": tmp_path / "other"}
+    launch(**other)
+    result = launch("--steps=8", "--lr=0.2", **other)[1]
+    assert launch("--steps=8", "--lr=0.2", **other) == ([], result)
 
 
 def test_a_run_without_a_description_is_compared_by_its_hyperparameters(launch, monkeypatch):
