@@ -67,7 +67,7 @@ class EarlierFiles:
         file = args[0] if args else kwargs.get("file")
         mode = args[1] if len(args) > 1 else kwargs.get("mode", "r")
         writes = isinstance(mode, str) and not set(mode).isdisjoint("wax+")
-        if writes and isinstance(file, str | os.PathLike):
+        if writes and isinstance(file, str | bytes | os.PathLike):
             with suppress(OSError, ValueError):
                 path = os.path.abspath(os.fsdecode(file))
                 if any(part in path for part in self._parts):

@@ -147,7 +147,7 @@ def test_the_earlier_experiments_files_are_put_back_as_the_first_rank_found_them
         handler = logging.FileHandler(folder / "train.log")
         handler.emit(logging.makeLogRecord({"msg": "second"}))
         handler.close()
-        for path in (folder / "new.txt", tmp_path / "elsewhere"):
+        for path in (folder / "new.txt", bytes(folder / "events"), tmp_path / "elsewhere"):
             with open(file=path, mode="w") as file:
                 file.write("second\n")
     written = contents()
