@@ -15,6 +15,7 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.checks.unsaved.program import words
 from ftrain.runtime.extensions.experiment.description import Description, Settings
+from ftrain.runtime.extensions.experiment.differences import CALLBACK
 from ftrain.runtime.extensions.experiment.harmless import COMPARED_APART
 from ftrain.runtime.extensions.experiment.place import output_of
 from ftrain.runtime.extensions.experiment.program import TrainerCall
@@ -112,5 +113,5 @@ def _callbacks(callbacks: Iterable[Any]) -> dict[str, Any]:
         name, module = type(callback).__name__, type(callback).__module__
         if not (words(name) & _REPORTING or module.startswith(_REPORTING_MODULES)):
             counts[name] += 1
-            found[f"callback {name}" + f" {counts[name]}" * (counts[name] > 1)] = Settings(callback)
+            found[CALLBACK + name + f" {counts[name]}" * (counts[name] > 1)] = Settings(callback)
     return found

@@ -131,6 +131,8 @@ def test_callbacks_count_unless_they_only_report(arguments):
         ([], True),
     ):
         assert trains(saved, of_arguments(arguments, callbacks)) == counts
+        longer = of_arguments(edited(arguments, num_train_epochs=9), callbacks)
+        assert verdicts(saved, longer) == [Verdict.OWN, Verdict.OWN]
 
 
 def test_only_what_follows_the_number_of_ranks_may_change_with_it(arguments):

@@ -1,6 +1,6 @@
-"""A job that loses what ``LOSES`` names, and asks for a stop from the step ``STOP_AT``.
+"""A job that loses what ``LOSES`` names, and asks for a stop from the step in ``stop_at``.
 
-Both are in the environment, so that its launches have the same command.
+They are a variable and a file, so that its launches have the same command and settings.
 """
 
 import copy
@@ -40,7 +40,7 @@ def main(device, weight):
             best = min(best, loss.item())
         if step == 9_999 and loss < best:
             torch.save(net.state_dict(), "best.pt")
-        if step >= int(os.environ["STOP_AT"]):
+        if step >= int(Path("stop_at").read_text()):
             Path("stop").touch()
             time.sleep(0.05)  # leaves time for the signal
 

@@ -12,7 +12,8 @@ from ftrain.launch.cli import main
 
 
 def run(folder, *tokens, loses="", stop_at, weight="0.04", code=75, **expected):
-    env = {"LOSES": loses, "STOP_AT": str(stop_at)}
+    env = {"LOSES": loses}
+    (folder / "stop_at").write_text(str(stop_at))
     options = {"script": lossy_job.__file__, "arguments": ["cpu", weight], "env": env}
     with Launch(folder, *tokens, **options, **expected) as launch:
         if stop_at == 0:

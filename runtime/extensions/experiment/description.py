@@ -93,6 +93,7 @@ class Description:
     ) -> None:
         self.shows_text = shows_text
         self.reads_arrays = True
+        self.code_prefix = ""  # of the names of code and of what it reads
         self.reads: dict[str, tuple[str, Read]] = {}  # by name: the module whose code reads it
         self._output = output
         self._selects = selects
@@ -181,13 +182,13 @@ class Description:
     def add_code(self, name: str, code: Code, module: str, variables: Mapping[str, Any]) -> None:
         """Add the digest of some code, and the ``variables`` that it reads."""
         if code.digest:
-            self.add_text(name, DIGEST + code.digest)
+            self.add_text(self.code_prefix + name, DIGEST + code.digest)
         for read in code.reads:
             parts = (read.variable, *read.steps)
             if read.variable not in variables or any(map(is_harmless, parts)):
                 continue
             used, value = _resolved(variables[read.variable], read.steps, self._seen)
-            path = ".".join(parts[: used + 1])
+            path = self.code_prefix + ".".join(parts[: used + 1])
             if isinstance(value, type | ModuleType) or inspect.isroutine(value):
                 if not (self._is_aside(getattr(value, "__name__", "")) or path in self.reads):
                     self.reads[path] = "", read  # a call has effects, so it counts in any case
@@ -277,7 +278,7 @@ class Description:
             held = {k: one for k, one in self.settings_of(value).items() if not _is_mapping(one)}
         else:
             return
-        if isinstance(value, torch.nn.Module):
+        if isinstance(value, torch.nn.Module) and next(value.parameters(), None) is None:
             held |= dict(islice(value._modules.items(), _ITEMS_MAX))
         self.add_all(f"{name}.", held, depth)
 

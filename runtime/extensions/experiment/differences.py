@@ -15,9 +15,11 @@ ARRAY = "#array "
 # The first parts of its names.
 MODEL_CONFIG = "model.config."
 ADAPTER = "adapter."
+CALLBACK = "callback "
 OPTIMIZER = ("optimizer.", "scheduler.")
 
 _SHOWN = 8
+_COMPARED_MAX = 256  # with each other, for a message
 _SIZED = re.compile(
     r"batch|accumul|steps_per|warmup|sampler|scheduler|ddp|fsdp|deepspeed|parallel|strategy|shard"
     r"|distributed|world|replicas|devices|nodes|gpus|sync|workers|average_tokens|master|is_main",
@@ -105,13 +107,13 @@ def differences(
 
 
 def listed(found: Sequence[Difference]) -> str:
-    """The differences for a message, without the attributes that only repeat a setting."""
+    """The differences for a message, without those that only repeat another or are parts of it."""
     shown: list[Difference] = []
-    for one in found:
+    for one in found[:_COMPARED_MAX]:
         is_copy = "." in one.name and one.numbers and one.numbers in (s.numbers for s in shown)
-        if not is_copy:
+        if not (is_copy or one.name.startswith(tuple(f"{s.name}." for s in shown))):
             shown.append(one)
-    more = len(shown) - _SHOWN
+    more = len(shown) + len(found[_COMPARED_MAX:]) - _SHOWN
     return "; ".join(map(str, shown[:_SHOWN])) + f"; and {more} more" * (more > 0)
 
 

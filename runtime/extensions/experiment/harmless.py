@@ -17,7 +17,7 @@ LOGGING = _names(
     debug log_completions log_completions_hub_repo log_multimodal log_unique_prompts
     num_completions_to_print logger loggers enable_progress_bar enable_model_summary profiler
     profiling detect_anomaly barebones enable_autolog_hparams verbose quiet tags notes run_id
-    exp_name experiment_name task_name job_name project_name metrics plot_loss"""
+    exp_name experiment_name task_name job_name project_name metrics plot_loss log log_dict"""
 )
 EVALUATING = _names(
     """do_train do_eval do_predict do_test eval_only test_only eval_on_start prediction_loss_only
@@ -61,6 +61,7 @@ _FORMS = re.compile(
     r"|run|cache)_?(every\w*|interval|steps|iters|freq|frequency|dir|folder|path|file|batch_size"
     r"|dataset|loader|dataloader)"
     r"|(always_)?save_(checkpoints?|best|last|model)"
+    r"|(slurm|torchelastic|pbs|lsb)_\w+|job_id|restart_count"
     r"|(use_)?(wandb|mlflow|tensorboard|swanlab|comet|neptune|clearml)(_\w+)?"
     r"|(\w+_)?(host|port|timeout|secret|api_key|password)"
 )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from ftrain.runtime.extensions.experiment.differences import Difference, listed
+from ftrain.runtime.extensions.experiment.differences import CALLBACK, Difference, listed
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 
 _NAMES_SHOWN = 2
@@ -133,7 +133,10 @@ def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) 
         return Verdict.OWN  # without a launcher, a script's own loop may continue a paused run
     if not (saved.ended or (saved.returned and elsewhere)):
         return _judge_unfinished(saved.identity, now, changes, situation)
-    if changes.gone or changes.meaning or (changes.settings and not situation.overrides):
+    # A higher limit may come with other callbacks, such as one for early stopping.
+    of_callbacks = [one.name.startswith(CALLBACK) for one in changes.differences]
+    may_continue = situation.overrides or (of_callbacks and all(of_callbacks))
+    if changes.gone or changes.meaning or (changes.settings and not may_continue):
         return Verdict.OTHER
     if is_extended(saved.identity, now) and not (situation.restart or elsewhere):
         return _judge_unfinished(saved.identity, now, changes, situation)

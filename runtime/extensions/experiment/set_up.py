@@ -10,12 +10,14 @@ from typing import Any
 
 import torch
 import xxhash
+from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.extensions.checks.unsaved.values import look_at
 from ftrain.runtime.extensions.experiment.description import Description, Settings
 from ftrain.runtime.extensions.experiment.differences import (
     ADAPTER,
+    CALLBACK,
     MODEL_CONFIG,
     UNKNOWN,
     Circumstances,
@@ -38,7 +40,7 @@ _UNNAMED = "a value that the loop no longer has"
 _NOT_OF_GROUP = ("params", "param_names", "initial_lr")
 _INFERRED = ("problem_type", "dtype", "torch_dtype")  # by a forward pass or a save, if left out
 _WRAPPERS = ("DistributedDataParallel", "FullyShardedDataParallel", "OptimizedModule")
-_NOT_SETTINGS = ("trainer", "scaler", STAGE)  # among the registered objects
+_NOT_SETTINGS = ("scaler", STAGE)  # among the registered objects
 
 
 def describe_set_up(run: RunState, call: TrainerCall, *, in_full: bool = True) -> dict[str, str]:
@@ -48,12 +50,18 @@ def describe_set_up(run: RunState, call: TrainerCall, *, in_full: bool = True) -
     found = Description(call.output, selects=call.selects, skipped=map(id, (*layers, *registered)))
     _add_configs(found, layers)
     if in_full:
+        callbacks = [name for name in call.parts if name.startswith(CALLBACK)]
         for name, value in call.parts.items():
-            found.add(name, value)
+            if name not in callbacks:
+                found.add(name, value)
         if is_loader(type(run.data.data)):
             found.add("data", run.data.data)
-        _add_optimizers(found, run)
+        _add_optimizers(found, run, is_trainer=bool(call.name))
         _add_layers(found, layers)
+        found.reads_arrays = True
+        for name in callbacks:  # last, so that only their own code gets their name
+            found.code_prefix = f"{name}: "
+            found.add(name, call.parts[name])
         forget_sources()
     return call.configuration | found.texts()
 
@@ -119,14 +127,14 @@ def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
     found.reads_arrays = False  # a layer's are caches, or follow from its settings
     for layer in layers:
         kind = type(layer).__name__.removeprefix("FSDP")
-        if kind in _WRAPPERS:
+        if kind in _WRAPPERS or module_of(type(layer)).startswith("ftrain."):
             continue
         found.add_text(f"the class {kind}", kind)
         held = found.settings_of(layer).items()
         found.add_all(f"{kind}.", {k: one for k, one in held if k not in ORIGIN}, depth=1)
 
 
-def _add_optimizers(found: Description, run: RunState) -> None:
+def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> None:
     """A script that has loaded its own checkpoint has moved the rates and the other objects on."""
     training, has_stepped = run.training, False
     for name, optimizer in training.optimizers.items():
@@ -142,7 +150,8 @@ def _add_optimizers(found: Description, run: RunState) -> None:
                 found.add_text("optimizer.lr", UNKNOWN)
             found.add_all("optimizer.", values)
     for name, one in training.objects.items():
-        if name in _NOT_SETTINGS:
+        # An adapter's other objects hold a trainer's progress, perhaps from its own checkpoint.
+        if name in _NOT_SETTINGS or (is_trainer and not isinstance(one, LRScheduler)):
             continue
         if has_stepped:
             found.add_text(f"{name}.", UNKNOWN)
