@@ -8,9 +8,11 @@ import io
 import json
 import shutil
 import signal
+import time
 from contextlib import chdir, redirect_stderr
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import peft
 import torch
@@ -93,7 +95,7 @@ def train(base, data, rate, seed, out, batch, epochs, attach=True, stop_at=0, co
     rows = [{"input_ids": row, "labels": row, "index": n} for n, row in enumerate(tokens)]
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[Events()])
     if attach:
-        ftrain.attach(trainer, config=["launch.run_dir=run", *config])
+        ftrain.attach(trainer, config=[f"launch.run_dir={more.get('run_dir', 'run')}", *config])
     try:
         trainer.train()
     except SystemExit:
@@ -133,6 +135,11 @@ outcomes = {"stopped": run(Path("unfinished"), stop_at=8), "plain": {}}
 outcomes |= {"finished": all_changes("finished"), "unfinished": all_changes("unfinished")}
 outcomes["after all"] = run(Path("unfinished, batch"), **CHANGES["batch, max_steps"])
 outcomes["back again"] = run(Path("finished, data"))
+with (
+    patch("socket.gethostname", lambda: "host-2"),
+    patch("time.time", lambda t=time.time: t() + 1e5),
+):
+    outcomes["elsewhere"] = run(Path("finished/elsewhere"), run_dir="../run")
 outcomes["rate again"] = run(Path("unfinished, rate"), **CHANGES["rate"])
 outcomes["first again"] = run(Path("unfinished, output, rate"))
 unchecked = CHANGES["base, unchecked"]["config"]

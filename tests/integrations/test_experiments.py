@@ -32,6 +32,8 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
     check_finished(outcomes["finished"], plain)
     check_unfinished(outcomes["unfinished"], plain, outcomes["stopped"]["samples"])
     assert outcomes["after all"]["steps"] == [9, 10, 11, 12]  # the remedy works after the warning
+    elsewhere = outcomes["elsewhere"]  # another host, day and working directory
+    assert (elsewhere["digest"], elsewhere["steps"]) == (plain["nothing"], [])
     assert outcomes["rate again"]["digest"] == plain["rate"]  # it had ended with the saved rate
     first = outcomes["first again"]  # it was stopped, and then another experiment has trained
     assert (first["digest"], first["steps"][0]) == (plain["nothing"], 9)

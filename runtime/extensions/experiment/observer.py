@@ -126,11 +126,8 @@ class ExperimentObserver(StepObserver):
         self._history.written |= {k for k, text in (after or {}).items() if before.get(k) != text}
         folder = experiment.choice and experiment.choice.folder
         folder = folder or call.folder() or call.output
-        if (
-            self._writes
-            and record.ended
-            and not self._generation.environment.config.fleet.coordinator
-        ):
+        in_fleet = self._generation.environment.config.fleet.coordinator  # one group has the files
+        if self._writes and record.ended and not in_fleet:
             directory, began_s = self._claimed_directory(), self._began_s
             record_output(directory, record.number, folder, began_s, script_ended=False)
             PROGRAM.at_end(

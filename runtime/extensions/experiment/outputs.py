@@ -22,7 +22,10 @@ _ENTRIES_MAX = 256
 _SAMPLE_BYTES = 1024
 _CLOCK_SKEW_S = 2.0
 _CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")
-_TEMPORARY = re.compile(r"\..*|tmp.*|.*\.(tmp|lock|pid|log|out|err)|ftrain-runs|wandb|__pycache__")
+_NO_RESULT = re.compile(
+    r"\..*|tmp.*|.*\.(tmp|lock|pid|log|out|err)|ftrain-runs|__pycache__"
+    r"|runs|logs|wandb|mlruns|tensorboard|events\.out\..*"
+)
 
 
 class Output(msgspec.Struct):
@@ -55,7 +58,7 @@ class Output(msgspec.Struct):
                 with suppress(OSError):
                     if _CHECKPOINT.fullmatch(one.name):
                         found[one.name] = True
-                    elif is_shared or _TEMPORARY.fullmatch(one.name):
+                    elif is_shared or _NO_RESULT.fullmatch(one.name):
                         continue
                     elif one.name in self.entries or one.stat().st_mtime > began_s - _CLOCK_SKEW_S:
                         found[one.name] = False
