@@ -118,8 +118,9 @@ def changes_of(saved: Identity, now: Identity, situation: Situation | None = Non
     if saved.configuration and now.configuration:
         circumstances = circumstances_of(saved, now, situation or Situation())
         found = differences(saved.configuration, now.configuration, circumstances)
-        # The loop's variables are a change of their own.
-        found = [one for one in found if one.name not in saved.loop or one.name not in now.loop]
+        # The loop's variables are a change of their own, also where a callback reads them.
+        of_loop = saved.loop.keys() & now.loop.keys()
+        found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
         settings = listed(found)
     else:
         settings = _first_change(saved.settings, now.settings) if same_size else ""
