@@ -140,7 +140,9 @@ def test_only_what_follows_the_number_of_ranks_may_change_with_it(arguments):
     follows = {"learning_rate": arguments.learning_rate * 2, "gradient_accumulation_steps": 4}
     assert not trains(saved, of_arguments(edited(arguments, **follows), world_size=4))
     for other in ({"learning_rate": 0.1}, {"optim": "sgd"}):
-        assert trains(saved, of_arguments(edited(arguments, **other), world_size=4))
+        resized = of_arguments(edited(arguments, **other), world_size=4)
+        assert trains(saved, resized)
+        assert not changes_of(saved, resized, Situation(restart=True)).settings  # an elastic job
 
 
 def test_a_path_is_the_same_in_any_spelling_and_after_a_move(arguments, tmp_path, monkeypatch):

@@ -24,6 +24,7 @@ import xxhash
 from torch.utils.data import Dataset, Sampler
 
 from ftrain.comms.environment import variable
+from ftrain.runtime.extensions.checks.unsaved.influence import is_near_now
 from ftrain.runtime.extensions.checks.unsaved.program import words
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
 from ftrain.runtime.extensions.experiment.harmless import is_harmless
@@ -49,15 +50,16 @@ _KEYS_MAX = 512  # of a mapping or an object, with a name for each
 _ITEMS_MAX = 16  # of a sequence, likewise
 _SAMPLE_MAX = 1024  # of a larger one, for its digest
 _SHOWN_MAX = 28  # characters
-_CLOCK_DISTANCE_S = 30 * 24 * 3600
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
 _DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
 _PATH_NAME = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
 _PATH = re.compile(r"[\w./-]{1,1024}")
 _RECORDS = (Namespace, SimpleNamespace, Sampler, torch.optim.lr_scheduler.LRScheduler)
 _EVALUATING = {"eval", "evaluate", "evaluation", "val", "validate", "validation", "metrics"}
-_NOT_TRAINING = {"test", "predict", "prediction", "generate", "log", "save", "load", "export"}
-_NOT_TRAINING |= {"plot", "repr", "str", "init", "state", "pretrained", "teardown"}
+_REPORTING = {"test", "export", "plot"}
+# A method with one of these words, such as log_prob(), counts only if the training code calls it.
+_OF_OTHER_METHODS = {"predict", "prediction", "generate", "log", "save", "load", "repr", "str"}
+_OF_OTHER_METHODS |= {"init", "state", "pretrained", "teardown"}
 _ABSENT = object()
 
 
@@ -131,7 +133,7 @@ class Description:
             self.add_text(name, text)
         elif id(value) in self._seen or depth > _DEPTH_MAX or len(self._texts) >= _NAMES_MAX:
             return
-        elif isinstance(value, list | tuple | set | frozenset) or "ListConfig" in _kinds(value):
+        elif isinstance(value, list | tuple | set | frozenset) or is_a(value, "ListConfig"):
             self._add_sequence(name, value, depth + 1)
         elif _is_mapping(value):
             self._add_mapping(name, value, depth + 1)
@@ -190,7 +192,7 @@ class Description:
             used, value = _resolved(variables[read.variable], read.steps, self._seen)
             path = self.code_prefix + ".".join(parts[: used + 1])
             if isinstance(value, type | ModuleType) or inspect.isroutine(value):
-                if not (self._is_aside(getattr(value, "__name__", "")) or path in self.reads):
+                if not (self._only_reports(getattr(value, "__name__", "")) or path in self.reads):
                     self.reads[path] = "", read  # a call has effects, so it counts in any case
                     self.add(path, value)
             elif value is not _ABSENT and path not in self.reads:
@@ -207,7 +209,7 @@ class Description:
             return str(value)
         if isinstance(value, int | float | np.integer | np.floating):
             may_be_time = 0 < value < 1e12 and value % 1000  # a round number is a count
-            if may_be_time and abs(value - time.time()) < _CLOCK_DISTANCE_S:
+            if may_be_time and is_near_now(float(value)):
                 return UNKNOWN
             is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 1e15
             return str(int(value) if is_whole else value)
@@ -290,10 +292,10 @@ class Description:
 
     # ---- the script's code
 
-    def _is_aside(self, name: str) -> bool:
-        """Whether a function of this name evaluates, logs or saves."""
+    def _only_reports(self, name: str) -> bool:
+        """Whether a function of this name evaluates or plots, without a say in the result."""
         found = words(name)
-        return bool(found & _NOT_TRAINING or (found & _EVALUATING and not self._selects))
+        return bool(found & _REPORTING or (found & _EVALUATING and not self._selects))
 
     def _add_function(self, value: Any) -> Code | None:
         function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
@@ -319,7 +321,8 @@ class Description:
             self._written[kind] = set()
             own = (one for one in reversed(classes(kind)) if is_scripts(module_of(one)))
             members = [pair for one in own for pair in class_members(one).items()]
-            pending = list(dict.fromkeys(n for n, _ in members if not self._is_aside(n)))
+            names = dict.fromkeys(n for n, _ in members if not words(n) & _OF_OTHER_METHODS)
+            pending = [name for name in names if not self._only_reports(name)]
             for name in pending:
                 for member in (one for other, one in members if other == name):
                     if code := self._add_function(getattr(member, "fget", member)):
@@ -333,13 +336,14 @@ def _is_own(function: Any) -> bool:
     return isinstance(module, str) and is_scripts(module)
 
 
-def _kinds(value: Any) -> list[str]:
-    return [one.__name__ for one in classes(type(value))]
+def is_a(value: object, *names: str) -> bool:
+    """Whether its class or a base has one of these names, so that no library must be imported."""
+    return any(one.__name__ in names for one in classes(type(value)))
 
 
 def _is_mapping(value: Any) -> bool:
     """Other mappings may load their items, as a file's or a database's do."""
-    return isinstance(value, dict | UserDict) or "DictConfig" in _kinds(value)
+    return isinstance(value, dict | UserDict) or is_a(value, "DictConfig")
 
 
 def _item(values: Mapping[Any, Any], key: Any) -> Any:

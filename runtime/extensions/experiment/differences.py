@@ -123,6 +123,8 @@ def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
         return circumstances.restart or _is_same_path(before, after, circumstances.directories)
     if one.changes_meaning:
         return circumstances.growth != 1 and _follows_size(one, circumstances.growth)
+    if circumstances.restart and circumstances.growth != 1:
+        return True  # in an elastic resize, any number may follow the ranks
     if circumstances.restart and (one.numbers is None or "seed" in one.name):
         return True  # other values usually describe the process, and a seed may be the time
     if before.startswith(ARRAY) and after.startswith(ARRAY):

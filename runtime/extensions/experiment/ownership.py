@@ -125,7 +125,6 @@ class Experiment(Owner):
         described = call or TrainerCall(parts={"Session": arguments})
         self.comparison = Comparison(run, environment, described, history)
         self._now = self.comparison.now
-        self._continuing = self._now  # with the description that the own record was compared with
         attach = environment.context is not None and environment.config.launch.attach
         self.record = Record(identity=self._now, launch=launch_of(environment), attach=attach)
         self._saved: list[Record] = [] if self.reads_plan else history.records
@@ -256,9 +255,10 @@ class Experiment(Owner):
         if weights and own.identity.weights != self._now.weights:
             accepted = tuple(dict.fromkeys((weights.digest, *accepted)))[:_ACCEPTED_MAX]
         data = self._now.data or own.identity.data
+        now = self.comparison.described(own, self._situation(own))  # as read before the restore
         return replace(
             own,
-            identity=replace(self._continuing, weights=own.identity.weights, data=data),
+            identity=replace(now, weights=own.identity.weights, data=data),
             launch=self.record.launch,
             attach=self.record.attach,
             accepted=accepted,
@@ -401,7 +401,6 @@ class Experiment(Owner):
         assert self.choice is not None
         situation = self._situation(saved)
         changes, total = self.comparison.changes(saved, situation, read), self._run.total_steps
-        self._continuing = self.comparison.described(saved, situation)
         if changes.model:
             return  # the restore says which parameter differs
         if stands_in(changes, situation):

@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.extensions.checks.unsaved.values import look_at
-from ftrain.runtime.extensions.experiment.description import Description, Settings
+from ftrain.runtime.extensions.experiment.description import Description, Settings, is_a
 from ftrain.runtime.extensions.experiment.differences import (
     ADAPTER,
     CALLBACK,
@@ -79,10 +79,6 @@ def _layers(run: RunState) -> list[torch.nn.Module]:
     return list({id(one): one for model in models for one in model.modules()}.values())
 
 
-def _is_a(value: object, *names: str) -> bool:
-    return any(one.__name__ in names for one in classes(type(value)))
-
-
 def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
     """Add the configurations of Hugging Face's models and adapters."""
     seen: set[int] = set()
@@ -93,9 +89,9 @@ def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
             if config is None or id(config) in seen:
                 continue
             seen.add(id(config))
-            if _is_a(config, "PeftConfigMixin"):
+            if is_a(config, "PeftConfigMixin"):
                 _add_config(found, config, ADAPTER, seen)
-            elif _is_a(config, "PreTrainedConfig", "PretrainedConfig"):
+            elif is_a(config, "PreTrainedConfig", "PretrainedConfig"):
                 _add_config(found, config, MODEL_CONFIG, seen)
         found.skip(adapters)
     found.shows_text = False
@@ -109,7 +105,7 @@ def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) ->
     declared.update(getattr(config, "__dataclass_fields__", ()))
     values = {k.lstrip("_"): one for k, one in vars(config).items() if _is_setting(k)}
     for name, value in values.items():
-        if _is_a(value, "PreTrainedConfig", "PretrainedConfig"):
+        if is_a(value, "PreTrainedConfig", "PretrainedConfig"):
             seen.add(id(value))
             _add_config(found, value, f"{prefix}{name}.", seen)
         elif name in _INFERRED and value is None:

@@ -39,7 +39,7 @@ class Net(nn.Module):
         self.calls += 1
         return self.out(self.drop(x)) * self.scale
 
-def augment(x):
+def load_batch(x):
     return x * GAIN + args.noise
 
 torch.manual_seed(0)
@@ -55,7 +55,7 @@ session = ftrain.Session(
 )
 began, host, first, trained = time.time(), socket.gethostname() + str(os.getpid()), session.step, []
 for step, x in () if args.skip else session.steps():
-    out = model(augment(x))
+    out = model(load_batch(x))
     loss = criterion(out, (x[:, 0] > 0).long()) * config.loss.weight + penalty(out, 0 * out)
     (loss * float(os.environ.get("BOOST", 1)) * 1.5).backward()
     nn.utils.clip_grad_norm_(model.parameters(), args.clip)
@@ -111,7 +111,7 @@ EDITS = {
     "os.environ.BOOST has changed": {"BOOST": 1e-9},
     "GAIN is 2, and was 1": {"edit": ("GAIN = 1.0", "GAIN = 2.0")},
     "the loop in the script has changed": {"edit": ("* 1.5", "* 1e-9")},
-    "the code of augment has changed": {"edit": ("x * GAIN", "-x * GAIN")},
+    "the code of load_batch has changed": {"edit": ("x * GAIN", "-x * GAIN")},
     "the code of Net.forward has changed": {"edit": ("* self.scale", "* -self.scale")},
 }
 

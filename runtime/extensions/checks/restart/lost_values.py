@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import sys
-import time
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -32,7 +31,7 @@ from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, advice_for, 
 from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.extensions.checks.unsaved.bookkeeping import Bookkeeping
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
-from ftrain.runtime.extensions.checks.unsaved.influence import names_time
+from ftrain.runtime.extensions.checks.unsaved.influence import is_near_now, names_time
 from ftrain.runtime.extensions.checks.unsaved.library_objects import (
     modules_to_read,
     reads_own_writes,
@@ -46,7 +45,6 @@ from ftrain.runtime.state.values.objects import attributes, items, module_of, so
 from ftrain.runtime.state.values.walker import Holds, Reading, closure_scope, is_atom
 
 _ADAPTED = {"torchtitan"}  # its adapter saves its state; the other trainers are not looked into
-_CLOCK_DISTANCE_S = 30 * 24 * 3600
 _SCALARS = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT
 _PARTLY_READ = Holds.SAMPLED | Holds.UNREAD
 _OBJECTS_MAX, _ITEMS_MAX = 256, 64  # in which restored numbers are searched
@@ -514,7 +512,7 @@ def _last_name(entry: Entry) -> str:
 
 
 def _is_time_of_day(value: object) -> bool:
-    return type(value) is float and abs(value - time.time()) < _CLOCK_DISTANCE_S
+    return type(value) is float and is_near_now(value)
 
 
 def _is_timer(entry: Entry, now: Reading) -> bool:

@@ -11,6 +11,7 @@ that is only printed is told from another of its class that training reads.
 from __future__ import annotations
 
 import ast
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
@@ -33,6 +34,7 @@ _LOGGERS_EFFECT: Name = ("", "effect in a logging function")
 _CLOCK: Name = ("", "clock")
 _PROCESS: Name = ("", "process")
 _OF_PROCESS = {"getpid", "getppid", "gethostname", "attempt", "uuid4", "mkdtemp"}
+_CLOCK_DISTANCE_S = 30 * 24 * 3600
 _CLOCKS = {"time", "perf_counter", "monotonic", "process_time", "now", "utcnow", "default_timer"}
 _TIMES = {"time", "times", "timer", "clock", "elapsed", "duration", "seconds", "secs", "sec", "ms"}
 _TIMES |= {"ns", "dt", "latency", "speed", "throughput", "deadline", "timestamp"}
@@ -298,6 +300,11 @@ def is_logging(name: str) -> bool:
 def names_time(name: str) -> bool:
     """Whether ``name`` suggests a time or a speed."""
     return not _TIMES.isdisjoint(words(name))
+
+
+def is_near_now(seconds: float) -> bool:
+    """Whether a number may be the result of ``time.time()``."""
+    return abs(seconds - time.time()) < _CLOCK_DISTANCE_S
 
 
 def _passes_self(scope: Scope) -> bool:
