@@ -6,6 +6,7 @@
      ├─ UsageError (ValueError)    2   the command line or the call is wrong
      │   ├─ ConfigError            2   a configuration key or value is wrong
      │   ├─ SessionError           2   the training script uses Session wrongly
+     │   ├─ ResizeError            2   the script can't train at an elastic job's new size
      │   └─ RestartDiffersError    2   a restart is not exact, and recovery.check is stop
      ├─ StartedOverError           1   a restarted script would overwrite its own checkpoints
      ├─ RunDirectoryError (OSError) 2  the run directory is unusable, locked or another run's
@@ -58,6 +59,10 @@ class ConfigError(UsageError):
 
 class SessionError(UsageError):
     """The training script uses :class:`ftrain.Session` wrongly."""
+
+
+class ResizeError(UsageError):
+    """A resize has damaged the training, so the elastic job returns to its last size."""
 
 
 class RestartDiffersError(UsageError):

@@ -105,6 +105,15 @@ def full_disk(error: BaseException) -> str:
     return explain_failure(error) or ""
 
 
+def resize_damage(error: BaseException) -> str:
+    """If the script's schedule has raised ``error`` just after a resize, say so; else ""."""
+    if not is_loaded():
+        return ""
+    from ftrain.runtime.extensions.checks.resize.observer import explain_failure
+
+    return explain_failure(error) or ""
+
+
 def numerics_error(*, raised: bool = False) -> NumericsError | None:
     """After the script has ended, in any way: a non-finite update that it has not been told of."""
     if not is_loaded():

@@ -70,6 +70,7 @@ from ftrain.launch.worker.agent_link import (
     RankDataset,
     RankLearning,
     RankParked,
+    RankResized,
     RankSpike,
     RankWaits,
     WarmRankFailed,
@@ -345,6 +346,9 @@ class RankRunner:
             self._coordinator.notify("cannot_restart", message.text)
         elif isinstance(message, RankDataset):
             self._coordinator.notify("dataset", message.text)
+        elif isinstance(message, RankResized):
+            kind = "rate_jump" if message.effect.jumps else "resize_effect"
+            self._coordinator.notify(kind, message.text, **asdict(message.effect))
         elif isinstance(message, WarmRankFailed):
             self._machine.warm_failed(group.epoch, message.why)
             self._driver.pump()

@@ -37,6 +37,7 @@ _WARNINGS = (
     "quarantine",
     "numerics",
     "spike",
+    "rate_jump",
     "spares",
 )
 _STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31", "cannot_restart": "31"}

@@ -30,6 +30,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.lapses import Lapse
+from ftrain.recovery.protocol.resize_effect import ResizeEffect
 
 EVENTS_FILE = "events.jsonl"
 
@@ -154,6 +155,18 @@ class ResizeEvent(TextEvent, frozen=True, kw_only=True, tag="resize"):
     """An elastic job starts, or continues with another number of nodes."""
 
     data: ResizeData
+
+
+class ResizeEffectEvent(TextEvent, frozen=True, kw_only=True, tag="resize_effect"):
+    """The first updates on another number of ranks were compared with those before."""
+
+    data: ResizeEffect
+
+
+class RateJumpEvent(TextEvent, frozen=True, kw_only=True, tag="rate_jump"):
+    """The same, and the learning rate has jumped."""
+
+    data: ResizeEffect
 
 
 class RunningEvent(Event, frozen=True, kw_only=True, tag="running"):
@@ -634,6 +647,7 @@ ProblemEvent = (
     | DatasetEvent
     | LapseEvent
     | CannotRestartEvent
+    | RateJumpEvent
 )
 
 EVENT_TYPES: dict[str, type[Event]] = {

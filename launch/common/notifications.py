@@ -120,6 +120,8 @@ class EventNotifications:
         elif kind == "numerics" and (data := fields["data"])["action"] in _LEARNING_ACTIONS:
             action = str(data["action"])
             self._send(notification(self._run, action, fields["text"], step=data["step"]))
+        elif kind == "rate_jump":
+            self._send(notification(self._run, kind, fields["text"], **fields["data"]))
         elif kind in _EVENT_KINDS:
             data = {name: fields[name] for name in _EVENT_FIELDS if name in fields}
             self._send(notification(self._run, kind, fields.get("text", ""), **data))

@@ -21,6 +21,7 @@ from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.protocol.audit import Verdict
+from ftrain.recovery.protocol.resize_effect import ResizeEffect
 from ftrain.recovery.protocol.spikes import Spike
 
 _CONNECT_S = 30.0
@@ -70,6 +71,14 @@ class RankDataset:
 
 
 @dataclass(frozen=True, slots=True)
+class RankResized:
+    """The rank has seen the first updates after a resize, and trains on."""
+
+    text: str
+    effect: ResizeEffect
+
+
+@dataclass(frozen=True, slots=True)
 class RankCannotPark:
     """The rank has to be restarted, and waits to be killed."""
 
@@ -116,7 +125,7 @@ class NextGeneration:
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
 wire.register(RankDataset, RankLearning, RankWarm, WarmUpOutdated, WarmRankFailed)
-wire.register(RankCannotRestart)
+wire.register(RankCannotRestart, RankResized)
 
 
 class AgentLink:
@@ -167,6 +176,10 @@ class AgentLink:
     def report_dataset(self, text: str) -> None:
         """Log, through the agent, that the data is not the saved run's."""
         self._send(RankDataset(text))
+
+    def report_resize(self, text: str, effect: ResizeEffect) -> None:
+        """Tell the coordinator, through the agent, what a resize has done to the updates."""
+        self._send(RankResized(text, effect))
 
     def park(self, earliest_step: int) -> RankEnvironment:
         """Wait for the next generation, and take over its variables and log files."""

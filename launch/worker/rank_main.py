@@ -31,6 +31,7 @@ from ftrain.comms.errors import (
     NewStartError,
     NoSnapshotsError,
     NumericsError,
+    ResizeError,
     RestoreError,
     RunDirectoryError,
     StartedOverError,
@@ -234,6 +235,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head = "new_start", str(error)
     elif isinstance(error, StartedOverError):
         kind, head = "started_over", str(error)
+    elif isinstance(error, ResizeError):
+        kind, head = "resize", str(error)
     elif isinstance(error, _MISTAKES):
         kind, head = "usage", f"{error}{_place(_without_bootstrap(error.__traceback__))}"
     elif isinstance(error, SuspectError):
@@ -242,6 +245,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head, step, origin = error.kind, str(error), error.step, error.origin
     elif full_disk := entry.full_disk(error):
         head = f"{head}; {full_disk}"
+    elif damage := entry.resize_damage(error):
+        kind, head = "resize", f"{damage} ({head})"
     update = None
     if kind == "exception" or isinstance(error, NumericsError):
         step, update = entry.failed_update(None if kind == "exception" else step)

@@ -2,6 +2,7 @@
 
 # ruff: noqa: F401
 import ftrain.runtime.extensions.checks.kept_by_name
+import ftrain.runtime.extensions.checks.resize.observer
 import ftrain.runtime.extensions.checks.restart.observer
 import ftrain.runtime.extensions.checks.step_trace
 import ftrain.runtime.extensions.checks.unsaved.check

@@ -367,6 +367,13 @@ class StepDriver:
             self.lifecycle.run.finished or bool(ended and ended["limits"] == self.limits)
         )
 
+    @property
+    def moved_limit(self) -> int | None:
+        """The step at which the trainer has to end, if a resize has moved that from its limit."""
+        size = self.lifecycle.run.sizes.size
+        limit = size.limits[0]
+        return int(limit) + size.shifts[0] if limit is not None and size.shifts[0] else None
+
     def end_restored_run(self) -> None:
         """The restored run is beyond the trainer's limits: make it :attr:`complete`."""
         self.lifecycle.run.total_steps = self.lifecycle.run.step

@@ -59,6 +59,7 @@ class HuggingFaceAdapter:
         self._module = sys.modules["transformers.trainer"]
         self._progress = TrainerProgress(trainer)
         self._epoch_offset = 0  # Trainer's loop counts from 0 in a resumed run too
+        self._own_epochs = 0  # of that loop
         self._steps_in_epoch = 0
         self._told_to_stop = False  # and not out of epochs
         self._step_ended = False  # Trainer has counted the newest update
@@ -93,6 +94,7 @@ class HuggingFaceAdapter:
                     patches.wrap(trainer, "_get_grad_norm", self._get_grad_norm)
             else:
                 driver.files.follow_huggingface(trainer, patches)
+            patches.wrap(trainer, "set_initial_training_values", self._initial_values)
             patches.wrap(trainer.callback_handler, "on_train_begin", self._on_train_begin)
             patches.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
             patches.wrap(trainer.callback_handler, "on_epoch_end", self._on_epoch_end)
@@ -145,6 +147,13 @@ class HuggingFaceAdapter:
 
         patches.wrap(self._module.Trainer, "train", train)
 
+    def _initial_values(self, compute: _Call, args: Any, *more: Any, **named: Any) -> Any:
+        values = compute(args, *more, **named)
+        self._own_epochs = values[0]
+        if args.max_steps <= 0:
+            self._driver.call.epoch_steps = values[1]
+        return values
+
     def _on_train_begin(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         trainer, driver = self._trainer, self._driver
         driver.limits = [state.max_steps]
@@ -163,6 +172,7 @@ class HuggingFaceAdapter:
             scheduler=trainer.lr_scheduler,
             total_steps=state.max_steps,
         )
+        state.max_steps = driver.moved_limit or state.max_steps
         if driver.group is None and _completes_steps(trainer):
             driver.completes_steps = True
             self._patches.wrap(trainer.callback_handler, "on_substep_end", self._on_substep_end)
@@ -196,6 +206,14 @@ class HuggingFaceAdapter:
         return self._trainer.control if self._driver.discarding else call(*arguments, **named)
 
     def _run_epoch(self, run_epoch: _Call, **given: Any) -> None:
+        self._run_recoverable(run_epoch, **given)
+        # After a resize, max_steps may need more epochs than Trainer has counted on.
+        is_last = given["epoch"] + 1 == self._own_epochs
+        while is_last and not self._trainer.control.should_training_stop:
+            self._epoch_offset += 1
+            self._run_recoverable(run_epoch, **given | {"resume_from_checkpoint": None})
+
+    def _run_recoverable(self, run_epoch: _Call, **given: Any) -> None:
         with self._driver.recoverable():
             while True:
                 with suppress(RolledBack):
@@ -220,7 +238,7 @@ class HuggingFaceAdapter:
             loader = self._load_position(loader)
             done = self._batches_done()
             self._require_whole_steps(done)
-            self._warn_of_other_end(done)
+            self._plan_end(done)
             checkpoint = progress.random_from or (_FROM_FTRAIN if done else None)
         else:
             first = given["epoch"] == given["epochs_trained"]
@@ -318,8 +336,33 @@ class HuggingFaceAdapter:
                 f"steps with gradient_accumulation_steps={now}: resume with {before}"
             )
 
+    def _plan_end(self, batches_done: int) -> None:
+        """Trainer turns its limit into steps and epochs as if all had this launch's size."""
+        args, state = self._trainer.args, self._trainer.state
+        run = self._driver.lifecycle.run
+        if args.max_steps > 0:
+            accumulation = args.gradient_accumulation_steps
+            steps = batches_done // accumulation + state.max_steps - state.global_step
+            epochs = math.ceil(steps / math.ceil(self._steps_in_epoch / accumulation))
+            state.num_train_epochs = max(state.num_train_epochs, self._progress.epoch + epochs)
+        elif run.sizes.resize is not None:
+            state.max_steps = self._last_step(self._epochs_done(batches_done))
+            run.end_at(state.max_steps)
+        else:
+            self._warn_of_other_end(batches_done)
+
+    def _epochs_done(self, batches_done: int) -> float:
+        return self._progress.epoch + batches_done / self._steps_in_epoch
+
+    def _last_step(self, epochs_done: float) -> int:
+        """The step with which ``num_train_epochs`` are complete."""
+        args = self._trainer.args
+        epoch_steps = math.ceil(self._steps_in_epoch / args.gradient_accumulation_steps)
+        left = math.ceil((args.num_train_epochs - epochs_done) * epoch_steps - 1e-6)
+        return int(self._trainer.state.global_step + left)
+
     def _warn_of_other_end(self, batches_done: int | None) -> None:
-        """Trainer turns its epochs into a number of steps, as if all had this launch's size.
+        """Warn if an edit of the batch size has moved the end of the epochs from ``max_steps``.
 
         ``batches_done``: of the current epoch; None: no step is left.
         """
@@ -328,10 +371,8 @@ class HuggingFaceAdapter:
         if args.max_steps > 0 or self._driver.group or before in (None, global_batch(args)):
             return
         epoch_steps = math.ceil(self._steps_in_epoch / args.gradient_accumulation_steps)
-        done = state.epoch
-        if batches_done is not None:
-            done = self._progress.epoch + batches_done / self._steps_in_epoch
-        needed = state.global_step + math.ceil((args.num_train_epochs - done) * epoch_steps - 1e-6)
+        done = state.epoch if batches_done is None else self._epochs_done(batches_done)
+        needed = self._last_step(done)
         end = done + max(0, state.max_steps - state.global_step) / epoch_steps
         remedy = f"keep ranks × batch size × accumulation at {before}"
         effect = f"at step {needed}, before the end of its schedule at step {state.max_steps}"

@@ -162,6 +162,9 @@ class LightningAdapter:
             total_steps = prepare_fit(trainer, driver.group, self._patches)
         else:
             driver.files.follow_lightning(callbacks_of(trainer, "ModelCheckpoint"), self._patches)
+        if total_steps is None and 0 < trainer.num_training_batches < math.inf:
+            updates = trainer.num_training_batches / trainer.accumulate_grad_batches
+            driver.call.epoch_steps = math.ceil(updates)
         driver.call.settings = dict(getattr(trainer.lightning_module, "hparams", {}))
         driver.call.parts = trainer_settings.parts_of_lightning(trainer)
         driver.call.datasets = _training_datasets(trainer.fit_loop._data_source.instance)
@@ -177,6 +180,8 @@ class LightningAdapter:
             total_steps=total_steps,
             **averages,
         )
+        if (limit := driver.moved_limit) is not None:
+            trainer.fit_loop.epoch_loop.max_steps = limit
         driver.lifecycle.configure_loop(overlap_closures=True)
         driver.next_step = partial(self._next_step, callbacks_of(trainer, "ModelCheckpoint"))
         hook = getattr(trainer.lightning_module.on_train_batch_start, "__qualname__", "")

@@ -1,7 +1,8 @@
 """Hyperparameters that the user changed between two launches of a run.
 
 A snapshot holds the values that the script had set when it created the Session.  Comparing those
-with this launch's tells an edit from the work of a scheduler.
+with this launch's tells an edit from the work of a scheduler.  A value that follows the number of
+ranks is no edit.
 """
 
 from __future__ import annotations
@@ -17,15 +18,19 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.state.schedules import Schedule
+from ftrain.runtime.state.resizing.ratios import Resize
+from ftrain.runtime.state.resizing.stretching import Settings, is_on_curve, stretch
+from ftrain.runtime.state.schedules import Curve, Schedule
 
 _PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "param_names"})
 # A change of these applies from the current rate on.  A scheduler's other settings shape its curve.
 _NOT_CURVE = frozenset({"base_lrs", "gamma", "step_size", "milestones"})
 _OVERRIDE = "pass Session(override_hyperparameters=True)"
 _OVERRIDE_KEY = "set checkpoint.override_hyperparameters=true"
+_OF_SCHEDULERS = ("objects", "functions")
 _SHOWN = 4
 _Path = tuple[Any, ...]
+_Change = tuple[_Path, Any, Any]
 
 
 def groups_of(optimizers: Mapping[str, Optimizer]) -> dict[str, list[dict[str, Any]]]:
@@ -54,11 +59,16 @@ class Hyperparameters:
                 "objects": {name: objects[name].state_dict() for name in schedules},
                 "classes": {name: one.classes() for name, one in schedules.items()},
                 "functions": {name: one.arguments() for name, one in schedules.items()},
+                "curves": {},  # those that a scheduler keeps following after a resize
+                "scaled": {},  # the script's values that follow the ranks, and were not applied
             }
         )
         self.in_effect = self._script  # the settings that the run's present values come from
         self.message = ""  # for the user, about the newest restore
         self.overridden = False  # it has taken the script's values
+        self.resize: Resize | None = None  # set before a restore on another number of ranks
+        self.resize_notice = ""  # about the values that are scaled with the ranks
+        self._continuous: list[Schedule] = []
         self._remedy = _OVERRIDE
 
     def reconcile(
@@ -82,8 +92,12 @@ class Hyperparameters:
         changes = [
             (path, before, after)
             for path, before, after in _differences(old, new, ())
-            if path[0] == "groups" or (path[0] != "classes" and path[1] not in replaced)
+            if path[0] == "groups" or (path[0] in _OF_SCHEDULERS and path[1] not in replaced)
         ]
+        resize = self.resize
+        self.resize = None
+        changes = self._stretch(small, old, new, changes, resize, replaced)
+        scaled = _scaled_with_ranks(changes, old.get("scaled", {}), resize)
         self.overridden = override
         for path, before, after in changes if override else ():
             if path[0] != "functions":
@@ -92,8 +106,59 @@ class Hyperparameters:
             self._continue(name, small, new, replaced.get(name), changes)
         # Code is not saved, so the script's classes and functions apply in any case.
         code = {key: new[key] for key in ("classes", "functions")}
-        self.in_effect = self._script if override else encode_tree(old | code)
-        self.message = _message(changes, replaced, small["groups"], override, self._remedy)
+        in_effect = new if override else old | code
+        in_effect["curves"] = {n: list(s.curve) for n, s in self._schedules.items() if s.curve}
+        in_effect["scaled"] = {_label(path): after for path, _, after in scaled if not override}
+        self.in_effect = encode_tree(in_effect)
+        edits = [one for one in changes if one[0] not in [path for path, _, _ in scaled]]
+        self.message = _message(edits, replaced, small["groups"], override, self._remedy)
+        self.resize_notice = _resize_notice(scaled, override, self._remedy) if resize else ""
+        self._continuous = [
+            one
+            for name, one in self._schedules.items()
+            if resize and name in small["objects"] and name not in replaced
+            if one.is_torchs or (one.functions and is_on_curve(one, small["objects"][name]))
+        ]
+
+    def follows_schedule(self, optimizer: str) -> bool:
+        """Whether its rates come from a scheduler that has kept its curve over the resize."""
+        own = (one for one in self._continuous if one.optimizer_name == optimizer)
+        return any(one.has_set_rates() for one in own)
+
+    def is_scheduler(self, value: object) -> bool:
+        """Whether ``value`` is a registered scheduler."""
+        return any(one.holds(value) for one in self._schedules.values())
+
+    def _stretch(
+        self,
+        small: Mapping[str, Any],
+        old: dict[str, Any],
+        new: dict[str, Any],
+        changes: list[_Change],
+        resize: Resize | None,
+        replaced: Mapping[str, tuple[str, str]],
+    ) -> list[_Change]:
+        """Continue each schedule at its share of the run; returns the ``changes`` that remain."""
+        for name, schedule in self._schedules.items():
+            stored = old.get("curves", {}).get(name) if name not in replaced else None
+            is_edited = any(path[:2] == ("functions", name) for path, _, _ in changes)
+            schedule.follow(Curve(*stored) if stored and (resize or not is_edited) else None)
+            if resize is None or name in replaced or name not in small["objects"]:
+                continue
+            before, after = (
+                Settings(one["objects"][name], one.get("functions", {}).get(name, {}))
+                for one in (old, new)
+            )
+            result = stretch(schedule, before, after, small["objects"][name], resize)
+            schedule.follow(result.curve)
+            followed = [("objects", name, *path) for path in result.followed]
+            followed += [("functions", name, argument) for argument in result.arguments]
+            for change in list(changes):
+                path = change[0]
+                if any(one[: len(path)] == path for one in followed):
+                    _at(old, path[:-1])[path[-1]] = change[2]
+                    changes = [one for one in changes if one is not change]
+        return changes
 
     def _replaced(
         self, small: Mapping[str, Any], old: dict[str, Any], new: dict[str, Any], override: bool
@@ -210,6 +275,41 @@ def _scaled(rate: Any, before: Any, after: Any) -> Any:
     return rate / before * after if before and after else after
 
 
+def _scaled_with_ranks(
+    changes: list[_Change], earlier: Mapping[str, Any], resize: Resize | None
+) -> list[_Change]:
+    """The changes that are no edits; ``earlier``: the script's values at the saved size."""
+
+    def is_scaled(path: _Path, before: Any, after: Any) -> bool:
+        label = _label(path)
+        if resize is not None and resize.scales(earlier.get(label, before), after):
+            return True
+        return label in earlier and earlier[label] == after
+
+    return [one for one in changes if is_scaled(*one)]
+
+
+def _resize_notice(scaled: list[_Change], override: bool, remedy: str) -> str:
+    shown = [one for one in scaled if one[0][0] == "groups"]
+    if not shown:
+        return ""
+    what = f"the number of ranks scales {_listed(shown)}"
+    if override:
+        return f"{what}: training continues with the new values"
+    return f"{what}, but training continues with the saved values: {remedy} to follow the ranks"
+
+
+def _label(path: _Path) -> str:
+    parts = (f"[{step}]" if type(step) is int else f".{step}" for step in path[2:])
+    return f"{path[1]}{''.join(parts)}"
+
+
+def _listed(changes: list[_Change]) -> str:
+    told = [f"{_label(path)} from {before} to {after}" for path, before, after in changes]
+    more = f" and {len(told) - _SHOWN} more" if len(told) > _SHOWN else ""
+    return f"{', '.join(told[:_SHOWN])}{more}"
+
+
 def _message(
     changes: list[tuple[_Path, Any, Any]],
     replaced: Mapping[str, tuple[str, str]],
@@ -218,16 +318,9 @@ def _message(
     remedy: str,
 ) -> str:
     classes = [(("classes", name), *both) for name, both in replaced.items()]
-    told = [
-        path[1]
-        + "".join(f"[{step}]" if type(step) is int else f".{step}" for step in path[2:])
-        + f" from {before} to {after}"
-        for path, before, after in (*classes, *changes)
-    ]
-    if not told:
+    if not (classes or changes):
         return ""
-    more = f" and {len(told) - _SHOWN} more" if len(told) > _SHOWN else ""
-    what, rates = f"the script changed {', '.join(told[:_SHOWN])}{more}", _rates(groups)
+    what, rates = f"the script changed {_listed([*classes, *changes])}", _rates(groups)
     if override:
         return f"{what}: training continues with the new values, at {rates}"
     if not replaced and all(path[0] == "functions" for path, _, _ in changes):

@@ -26,6 +26,7 @@ from ftrain.runtime.state.long_work import LongWork
 from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
+from ftrain.runtime.state.resizing import history
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck
@@ -59,6 +60,7 @@ class RunState:
         self.dataset = DatasetWatch(data, training.objects, data_stage)
         self.total_steps = total_steps
         self.total_updates = total_updates
+        self.sizes = history.SizeHistory(training.world_size, (total_steps, total_updates))
         self.loss = loss or LossWatch(0)  # each generation has its own
         self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
         self.restored_spikes: Mapping[str, Any] = {}
@@ -96,6 +98,25 @@ class RunState:
         if step:
             self.step = self.inherited_step = step
             self.restored_spikes, self.restored_overflows, self.restored_inventory = {}, {}, None
+
+    def follow_size(self, small: Mapping[str, Any], own_step: int, *, in_launch: bool) -> None:
+        """Before ``small`` is restored: move the limits and schedules that follow the ranks."""
+        before = self.sizes.size.shifts
+        self.sizes.load(small, own_step, in_launch=in_launch)
+        self.training.hyperparameters.resize = self.sizes.resize
+        steps, updates = self.sizes.size.shifts
+        if self.total_steps is not None:
+            self.total_steps += steps - before[0]
+        if self.total_updates is not None:
+            self.total_updates += updates - before[1]
+
+    def end_at(self, own_step: int) -> None:
+        """A trainer has counted the steps that are left after a resize."""
+        assert self.total_steps is not None
+        more = own_step + self.step_offset - self.total_steps
+        steps, updates = self.sizes.size.shifts
+        self.sizes.change(shifts=(steps + more, updates))
+        self.total_steps += more
 
     @property
     def finished(self) -> bool:
@@ -144,6 +165,7 @@ class RunState:
             "hooks": self.hooks.state(),
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
+            history.STATE_KEY: self.sizes.state(quick=quick),
         }
         if record := self.training.owner.state():
             small["experiment"] = record
@@ -227,6 +249,8 @@ class RunState:
         trains_on = self.training.owner.is_trainer or not self.finished
         if rank == 0 and trains_on and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
+        if rank == 0 and trains_on and self.training.hyperparameters.resize_notice:
+            note(self.training.hyperparameters.resize_notice)
         self.unsaved_optimizer = small.get("unsaved_optimizer", "")
         if rank == 0 and self.unsaved_optimizer:
             note(

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from types import FunctionType
-from typing import Any
+from types import CellType, FunctionType, MethodType
+from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 _Groups = list[dict[str, Any]]
+_Factor = Callable[[int], float]
+
+
+class Curve(NamedTuple):
+    """LambdaLR's functions with an earlier size's numbers, over ``stretch`` times the steps."""
+
+    arguments: dict[str, float]
+    stretch: float
 
 
 class Schedule:
@@ -21,7 +29,10 @@ class Schedule:
 
     def __init__(self, scheduler: Any, optimizers: Mapping[str, Optimizer]) -> None:
         inner = getattr(scheduler, "scheduler", None)  # Accelerate's wrapper has no state itself
-        wraps = isinstance(inner, LRScheduler) and not isinstance(scheduler, LRScheduler)
+        is_prepared = hasattr(scheduler, "step_with_optimizer")
+        self.per_process = is_prepared and _steps_per_process(scheduler)
+        wraps = is_prepared or isinstance(inner, LRScheduler)
+        wraps &= not isinstance(scheduler, LRScheduler)
         if wraps and inner is not None and inner.state_dict().keys() == _keys(scheduler):
             scheduler = inner
         self._scheduler = scheduler
@@ -29,6 +40,11 @@ class Schedule:
         names = [name for name, one in optimizers.items() if one.param_groups is groups]
         only = list(optimizers) if len(optimizers) == 1 else []
         self.optimizer_name = next(iter(names or only), "")
+        own = scheduler.lr_lambdas if isinstance(scheduler, LambdaLR) else []
+        # A callable object's numbers are in the scheduler's state.
+        are_code = all(isinstance(one, FunctionType | partial | MethodType) for one in own)
+        self.functions: list[_Factor] = list(own) if are_code else []
+        self.curve: Curve | None = None
 
     def classes(self) -> str:
         """The scheduler's class names, such as ``SequentialLR(LinearLR, CosineAnnealingLR)``."""
@@ -36,7 +52,12 @@ class Schedule:
         return f"{outer}({', '.join(inner)})" if inner else outer
 
     def arguments(self) -> dict[str, float]:
-        """The numbers that LambdaLR's functions refer to, which are in no ``state_dict``."""
+        """The numbers that are in no ``state_dict``: those that LambdaLR's functions refer to, or
+        the attributes of a scheduler that saves only its position, as DeepSpeed's do."""
+        scheduler = self._scheduler
+        if hasattr(scheduler, "last_batch_iteration"):
+            settings = vars(scheduler).keys() - _keys(scheduler)
+            return {k: v for k, v in vars(scheduler).items() if k in settings and type(v) is int}
         return {
             name: value
             for one in _nested(self._scheduler)
@@ -44,6 +65,34 @@ class Schedule:
             for name, value in _variables(function).items()
             if type(value) in (int, float)
         }
+
+    def follow(self, curve: Curve | None) -> None:
+        """Have the scheduler use ``curve``, or else the script's own functions."""
+        if self.functions and (curve or self.curve):
+            self.curve = curve
+            self._scheduler.lr_lambdas = [_on_curve(one, curve) for one in self.functions]
+
+    def factor_of(self, curve: Curve | None) -> _Factor:
+        """The first group's function on ``curve``, or the script's own."""
+        return _on_curve(self.functions[0], curve)
+
+    @property
+    def is_torchs(self) -> bool:
+        """Whether its state alone decides the curve, as for torch's classes without a function."""
+        return all(
+            type(one).__module__ == LRScheduler.__module__ and not hasattr(one, "lr_lambdas")
+            for one in _nested(self._scheduler)
+        )
+
+    def has_set_rates(self) -> bool:
+        """Whether the optimizer's learning rates are those that this scheduler has set last."""
+        rates = [group["lr"] for group in self._scheduler.optimizer.param_groups]
+        last = getattr(self._scheduler, "_last_lr", ())
+        return list(map(float, rates)) == list(map(float, last))
+
+    def holds(self, value: object) -> bool:
+        """Whether ``value`` is the scheduler, or a part of it."""
+        return any(one is value for one in _nested(self._scheduler))
 
     def advanced(self, state: Any, groups: _Groups, saved: Any) -> tuple[Any, _Groups] | None:
         """The initial ``state``, and the scheduled values of ``groups``, after as many steps as the
@@ -71,6 +120,35 @@ class Schedule:
         cycles = any(getattr(one, "cycle_momentum", False) for one in _nested(scheduler))
         keys = ("lr", "betas", "momentum") if cycles else ("lr",)
         return moved, [{k: group[k] for k in keys if k in group} for group in live[: len(groups)]]
+
+
+def _steps_per_process(prepared: Any) -> bool:
+    return bool(prepared.step_with_optimizer and not prepared.split_batches)
+
+
+def _on_curve(function: _Factor, curve: Curve | None) -> _Factor:
+    if curve is None:
+        return function
+    earlier = _with_numbers(function, curve.arguments)
+    return lambda step: earlier(int(step / curve.stretch + 1e-9))
+
+
+def _with_numbers(function: Any, numbers: Mapping[str, float]) -> Any:
+    """A copy of ``function`` that refers to other numbers, so the script's stay as they are."""
+    own = _variables(function)
+    other = {k: v for k, v in numbers.items() if type(own.get(k)) in (int, float) and own[k] != v}
+    if isinstance(function, partial):
+        keywords = {name: other.pop(name, value) for name, value in function.keywords.items()}
+        return partial(_with_numbers(function.func, other), *function.args, **keywords)
+    if not other:
+        return function
+    code = function.__code__
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+    closure = tuple(CellType(other.pop(name)) if name in other else cell for name, cell in cells)
+    scope = function.__globals__ | other if other else function.__globals__
+    copy = FunctionType(code, scope, None, function.__defaults__, closure)
+    copy.__kwdefaults__ = function.__kwdefaults__
+    return copy
 
 
 def _keys(scheduler: Any) -> set[Any]:

@@ -194,13 +194,10 @@ class ElasticMembership(Membership):
         if before:
             text = (
                 f"ftrain: resized from {before} to {nodes} nodes: the world size is {ranks} "
-                f"instead of {ranks_before}, "
-            ) + (
-                "and gradient accumulation keeps the global batch size"
-                if self._policy.sizes
-                else "so at the same batch size per rank the global batch size is "
-                f"{nodes / before:.3g} times as large"
+                f"instead of {ranks_before}"
             )
+            if self._policy.sizes:
+                text += ", and gradient accumulation keeps the global batch size"
         else:
             low, high = self._limits()
             text = f"ftrain: starting with {nodes} nodes ({low} to {high}), world size {ranks}"
@@ -240,7 +237,7 @@ class ElasticMembership(Membership):
             self._since.clear()
             self._change_size(growing=False)
         if self._phase is Phase.RUNNING and self._hard.size.proven != self._nodes:
-            self._change_size(proven=self._nodes)
+            self._change_size(proven=self._nodes, proven_before=self._hard.size.proven)
 
     # ------------------------------------------------------------------ growing
 
@@ -309,14 +306,16 @@ class ElasticMembership(Membership):
     # ------------------------------------------------------------------ sizes that do not work
 
     def _trouble(self, *, started: bool) -> Trouble:
-        """A usage error at a new size does not end the job: the state may not be reshardable."""
+        """A usage error at a new size does not end the job: the state may not be reshardable.
+        A failed resize does end it if there is no size to return to."""
         trouble = super()._trouble(started=started)
-        if self._hard.size.proven in (0, self._nodes):
+        if self._hard.size.proven not in (0, self._nodes):
+            old, new = FailureKind.USAGE, FailureKind.RESIZE
+        elif not self._hard.size.proven_before:
+            old, new = FailureKind.RESIZE, FailureKind.USAGE
+        else:
             return trouble
-        failures = (
-            replace(f, kind=FailureKind.RESIZE) if f.kind == FailureKind.USAGE else f
-            for f in trouble.failures
-        )
+        failures = (replace(f, kind=new) if f.kind == old else f for f in trouble.failures)
         return replace(trouble, failures=tuple(failures))
 
     def _break(self, trouble: Trouble) -> None:
@@ -332,7 +331,9 @@ class ElasticMembership(Membership):
         cause = next((f.cause for f in trouble.failures if f.kind == FailureKind.RESIZE), "")
         if not cause or self._hard.size.pinned:
             return
-        self._change_size(pinned=f"it can't run on {self._nodes} nodes: {cause}")
+        if self._hard.size.proven == self._nodes:  # the damage has shown after the first step
+            self._change_size(proven=self._hard.size.proven_before)
+        self._change_size(proven_before=0, pinned=f"it can't run on {self._nodes} nodes: {cause}")
         self._hard = replace(self._hard, judged_epoch=self._hard.epoch, failures_in_row=0)
         size = self._hard.size
         self._quarantine.nodes_min = size.proven

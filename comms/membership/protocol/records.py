@@ -63,6 +63,7 @@ class SizeState:
     first_epoch: int = 0  # snapshots of earlier epochs are of another size
     formed: int = 0  # nodes of the last formation
     proven: int = 0  # nodes of the last generation that completed a step
+    proven_before: int = 0  # the size before that one, in case its first updates show damage
     pinned: str = ""  # why no other size is tried
     growing: bool = False  # the ranks are being paused to add nodes
 

@@ -24,6 +24,7 @@ from ftrain.launch.common.events import (
     NumericsEvent,
     ProblemEvent,
     RepairEvent,
+    ResizeEffectEvent,
     ResizeEvent,
     SpikeEvent,
     TracebackEvent,
@@ -52,6 +53,7 @@ _Message = (
     | WithdrawnEvent
     | FleetEvent
     | ResizeEvent
+    | ResizeEffectEvent
 )
 
 

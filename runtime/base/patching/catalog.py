@@ -401,6 +401,11 @@ RESIZE_WARNING = _optional(
     "state that can't be resized is found only at a resize",
     "In an elastic job, compares the ranks' state once through the process group's store",
 )
+RESIZE_CHECK = _optional(
+    "resize_check",
+    "a learning rate that jumps or becomes 0 after a resize is not noticed",
+    "Nothing. It reads the learning rates of the first updates on another number of ranks",
+)
 BUDGET = _optional(
     "overhead_budget",
     "the snapshot interval no longer follows the cost of snapshots",

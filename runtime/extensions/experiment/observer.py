@@ -11,7 +11,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
@@ -72,7 +71,7 @@ class ExperimentObserver(StepObserver):
             history.trained |= set() if choice.finished else {choice.number}
             self._write(experiment.record)
         if self._writes and not choice.finished:
-            forget_output(self._claimed_directory(), choice.number)
+            forget_output(self._experiment.claimed_directory(), choice.number)
         self._generation.report_waiting(None)
 
     def loop_started(self) -> None:
@@ -128,7 +127,7 @@ class ExperimentObserver(StepObserver):
         folder = folder or call.folder() or call.output
         in_fleet = self._generation.environment.config.fleet.coordinator  # one group has the files
         if self._writes and record.ended and not in_fleet:
-            directory, began_s = self._claimed_directory(), self._began_s
+            directory, began_s = self._experiment.claimed_directory(), self._began_s
             record_output(directory, record.number, folder, began_s, script_ended=False)
             PROGRAM.at_end(
                 lambda: record_output(
@@ -152,13 +151,7 @@ class ExperimentObserver(StepObserver):
     def _write(self, newest: Record) -> None:
         experiment, environment = self._experiment, self._generation.environment
         if environment.rank == 0 and environment.config.checkpoint.enabled:
-            write_trainers(self._claimed_directory(), [*experiment.earlier, newest])
-
-    def _claimed_directory(self) -> Path:
-        """A path that fails once the directory is another job's."""
-        folder, context = self._experiment.directory, self._generation.environment.context
-        claim = context and claim_of(folder, context.formation.launch)
-        return claim.path if claim else Path(folder)
+            write_trainers(self._experiment.claimed_directory(), [*experiment.earlier, newest])
 
     def _keep_previous(self) -> None:
         """This trainer's snapshots will replace the previous one's, so that needs a checkpoint."""
@@ -203,7 +196,7 @@ class ExperimentObserver(StepObserver):
         """The previous trainer's final record.  Pins its newest checkpoint."""
         identity = replace(previous.identity, weights=thinned(previous.identity.weights))
         previous = replace(previous, identity=identity, last_step=self._history.step)
-        store, key = DurableStore(self._claimed_directory()), previous.checkpoint
+        store, key = DurableStore(self._experiment.claimed_directory()), previous.checkpoint
         try:
             key = next((one.key for one in store.versions() if previous.covers(one.step)), key)
             if key is not None:

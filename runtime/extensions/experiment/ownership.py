@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankEnvironment
@@ -123,6 +124,7 @@ class Experiment(Owner):
         self.reads_plan = not (history.has_trained and environment.context is not None)
         self._run, self._is_open, self._first_step = run, False, 0
         described = call or TrainerCall(parts={"Session": arguments})
+        run.sizes.change(epoch_steps=described.epoch_steps)
         self.comparison = Comparison(run, environment, described, history)
         self._now = self.comparison.now
         attach = environment.context is not None and environment.config.launch.attach
@@ -147,6 +149,12 @@ class Experiment(Owner):
     def last_step(self) -> int:
         """The run's step at which this trainer has trained last."""
         return self._own_last_step if self.only_restores else self._run.step
+
+    def claimed_directory(self) -> Path:
+        """A path to the checkpoints that fails once their directory is another job's."""
+        context = self.environment.context
+        claim = context and claim_of(self.directory, context.formation.launch)
+        return claim.path if claim else Path(self.directory)
 
     def end(self, *, in_step: bool = False) -> None:
         """The trainer has finished, perhaps ``in_step``: with one that is yet to be counted.
@@ -176,6 +184,7 @@ class Experiment(Owner):
             if saved and self.history.has_trained and saved[-1].number != self.record.number:
                 raise StateError(f"step {small['step']} is of {saved[-1].name}: launch again")
             self.doubt = ""
+            self._follow_size(small, saved)
             return True
         if self.choice is None or self.choice.source is not Source.CHECKPOINT:
             if self.reads_plan:
@@ -186,9 +195,17 @@ class Experiment(Owner):
                 return False
         self._own, self.doubt = saved[-1] if saved else None, ""
         self._own_last_step = small["step"]
+        self._follow_size(small, saved)
         if self._own is not None:
             self._check(self._own, small["step"] - self._own.offset, read)
         return True
+
+    def _follow_size(self, small: Mapping[str, Any], saved: list[Record]) -> None:
+        if self.environment.config.fleet.coordinator:  # the steps are those of all replica groups
+            return
+        offset = saved[-1].offset if saved else 0
+        in_launch = bool(saved) and self._situation(saved[-1]).restart
+        self._run.follow_size(small, small["step"] - offset, in_launch=in_launch)
 
     def restore_own(self, progress: RestoreProgress) -> dict[str, Any] | None:
         """See :meth:`Owner.restore_own`."""

@@ -34,6 +34,7 @@ class TrainerCall:
     selects: bool = False  # evaluations decide when it stops, or which weights it keeps
     overrides: bool = False  # the user asks to continue with changed hyperparameters
     folder: Callable[[], str] = str  # where it has put its checkpoints, once it has trained
+    epoch_steps: int = 0  # if its limit is a number of epochs, and their length is known
     seed: str = ""
     batch: str = ""
     datasets: list[Any] | None = None  # None: those of the Session's data

@@ -172,7 +172,8 @@ class ResumeObserver(StepObserver):
             same_process=same_process,
             resized=resized,
         )
-        self._suspects += found
+        # Any value may follow the ranks.  The experiment's comparison names those that don't.
+        self._suspects += (s for s in found if not resized or s.note.severity != Severity.CHANGED)
         entries = self._generation.environment.config.recovery.keep
         self._first = ValuesResult(
             run.training.rank, (), len(stored), incomplete, found.logged, entries, left_out

@@ -1,0 +1,53 @@
+"""What the user is told about the effect of a resize."""
+
+from __future__ import annotations
+
+from ftrain.recovery.protocol.resize_effect import ResizeEffect
+from ftrain.runtime.state.resizing.history import Update
+from ftrain.runtime.step.accumulation import KEY
+
+
+def effect_line(effect: ResizeEffect, limit: str) -> str:
+    """The global batch and the rate, before and after; ``limit`` says where the run now ends."""
+    parts = []
+    if effect.batch is not None:
+        unit = effect.batch_unit
+        if effect.batch == 1:
+            unit = {"samples": "sample", "batches": "batch"}[unit]
+        parts.append(f"the global batch is {effect.batch} {unit}{_was(effect.batch_before)}")
+    if effect.lr is not None:
+        parts.append(f"the learning rate is {effect.lr:.4g}{_was(effect.lr_before)}")
+    sizes = f"from {effect.world_size_before} to {effect.world_size} ranks"
+    observed = "; ".join(filter(None, [*parts, limit])) or "no update has followed"
+    return f"after the resize {sizes} at step {effect.step}, {observed}"
+
+
+def jump_warning(line: str, remedy: str, kept: int | None) -> str:
+    """The same for a rate that has jumped; ``kept``: the step of the pinned checkpoint."""
+    text = f"warning: the learning rate has jumped: {line}. {remedy}. Training continues"
+    if kept is None:
+        return f"{text}, and no checkpoint from before the resize could be kept"
+    return (
+        f"{text}, and the checkpoint of step {kept} is pinned for `ftrain checkpoints rollback`. "
+        f"If the jump is meant, release it with `ftrain checkpoints prune RUN --unpin {kept}`"
+    )
+
+
+def remedy(before: Update, after: Update, *, constant_batch: bool) -> str:
+    """The likely cause of a jump, and what helps."""
+    if before.steps and after.steps and before.steps != after.steps:
+        return (
+            f"An update now takes {after.steps} steps instead of {before.steps}, so `step` counts "
+            f"something else: compute the rate from session.updates, or set {KEY} and "
+            "use session.accumulate"
+        )
+    edit = "compute the rate from numbers that don't depend on the world size"
+    if constant_batch:
+        return f"To avoid that, {edit}"
+    return f"To avoid that, set {KEY}, which keeps the run's length in steps, or {edit}"
+
+
+def _was(value: float | None) -> str:
+    if value is None:
+        return ""
+    return f" (was {value})" if isinstance(value, int) else f" (was {value:.4g})"

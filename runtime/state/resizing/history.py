@@ -1,0 +1,131 @@
+"""What a run remembers of its sizes, and where it ends after a resize.
+
+A limit such as ``epochs * len(loader)`` counts steps as if all had the present size.  Step numbers
+never go back, because files and trackers use them.  So the limit moves instead, by a *shift*: the
+steps done, minus the number that the same share of the run would have taken at this size.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from numbers import Real
+from typing import Any
+
+import msgspec
+import torch
+from msgspec.structs import replace
+
+from ftrain.runtime.state.resizing.ratios import Resize
+
+STATE_KEY = "size"
+
+
+class Update(msgspec.Struct, frozen=True):
+    """What one optimizer update is made of, on all ranks together."""
+
+    steps: int = 0  # 0: none was observed
+    size: int = 0
+    in_samples: bool = False  # else ``size`` counts batches
+
+
+class Check(msgspec.Struct, frozen=True):
+    """A resize whose first updates are being compared with those before it."""
+
+    step: int
+    ranks_before: int
+    update_before: Update
+    rates: tuple[tuple[float, ...], ...]  # of all groups: the saved ones, and then each update's
+    in_launch: bool
+    returns: bool  # to the size before a resize that was not fully checked
+
+
+class Size(msgspec.Struct, frozen=True):
+    """What a snapshot records.  Each pair is for steps and for updates."""
+
+    limits: tuple[float | None, float | None] = None, None  # as the script gives them
+    shifts: tuple[int, int] = 0, 0
+    epoch_steps: int = 0  # of a trainer whose limit is in epochs
+    update: Update = Update()
+    check: Check | None = None
+    pinned: tuple[tuple[int, int], ...] = ()  # the checkpoints that were kept for a jump
+
+
+class SizeHistory:
+    """Created before the restore, with the script's ``total_steps`` and ``total_updates``."""
+
+    def __init__(self, ranks: int, limits: Sequence[float | None]) -> None:
+        steps, updates = (None if one in (None, math.inf) else float(one or 0) for one in limits)
+        self.size = Size(limits=(steps, updates))
+        self.resize: Resize | None = None  # of the newest restore
+        self.measure: Callable[[], Update | None] = lambda: None
+        self._ranks = ranks
+        self._encoded: tuple[Size, bytes] | None = None
+
+    def change(self, **fields: Any) -> None:
+        """Change what the next snapshots record."""
+        self.size = replace(self.size, **fields)
+
+    def state(self, *, quick: bool) -> bytes:
+        """The encoded record; ``quick``: without a new look at the updates."""
+        if not quick and (update := self.measure()) and update != self.size.update:
+            self.change(update=update)
+        if self._encoded is None or self._encoded[0] is not self.size:
+            self._encoded = self.size, msgspec.msgpack.encode(self.size)
+        return self._encoded[1]
+
+    def load(self, small: Mapping[str, Any], own_step: int, *, in_launch: bool) -> None:
+        """Continue from a saved state, in which this Session had taken ``own_step`` steps."""
+        saved = msgspec.msgpack.decode(small[STATE_KEY], type=Size) if STATE_KEY in small else None
+        before = saved or Size()
+        ranks_before = small["world"][1]
+        shifts = before.shifts
+        if self.size.limits[0] is None or (before.epoch_steps and not self.size.epoch_steps):
+            shifts = 0, shifts[1]  # the user has replaced the limit that followed the ranks
+        check = before.check and replace(
+            before.check, in_launch=before.check.in_launch and in_launch
+        )
+        self.resize = None
+        if ranks_before != self._ranks:
+            resize = Resize(self._ranks / ranks_before, in_launch)
+            done = own_step, small.get("updates") or 0
+            shifts, stretch = self._shifted(replace(before, shifts=shifts), done, resize)
+            self.resize = Resize(resize.growth, in_launch, stretch)
+            check = Check(
+                step=small["step"],
+                ranks_before=ranks_before,
+                update_before=before.update,
+                rates=(rates_of(small["state"]["groups"].values()),),
+                in_launch=in_launch,
+                returns=check is not None and check.ranks_before == self._ranks,
+            )
+        self.change(shifts=shifts, update=before.update, check=check, pinned=before.pinned)
+
+    def _shifted(
+        self, before: Size, done: tuple[int, int], resize: Resize
+    ) -> tuple[tuple[int, int], float | None]:
+        """The new shifts, and the run's stretch."""
+        shifts = list(before.shifts)
+        lengths: dict[int, tuple[float, float]] = {}  # by limit: of the run, before and now
+        is_edited = False
+        for at, (old, new) in enumerate(zip(before.limits, self.size.limits, strict=True)):
+            if new is None or old == new:
+                continue
+            # A run that had ended, and is launched with a higher limit, is meant to go on.
+            if old and done[at] < old + shifts[at] and resize.explains(old, new, 1 / resize.growth):
+                lengths[at] = old, new
+            else:
+                is_edited = True
+        if before.epoch_steps and self.size.epoch_steps:
+            lengths[0] = before.epoch_steps, self.size.epoch_steps
+        stretch = 1.0 if is_edited else None
+        for at, (old, new) in lengths.items():
+            shifts[at] = done[at] - int((done[at] - shifts[at]) * new // old)
+            stretch = new / old
+        return (shifts[0], shifts[1]), stretch
+
+
+def rates_of(optimizers: Any) -> tuple[float, ...]:
+    """The learning rates in each optimizer's list of parameter groups.  Waits for a GPU's."""
+    found = (group.get("lr") for groups in optimizers for group in groups)
+    return tuple(float(rate) for rate in found if isinstance(rate, Real | torch.Tensor))
