@@ -374,6 +374,12 @@ class StepDriver:
         limit = size.limits[0]
         return int(limit) + size.shifts[0] if limit is not None and size.shifts[0] else None
 
+    def end_at(self, step: int) -> None:
+        """After a resize, the trainer's epochs end with ``step``."""
+        run = self.lifecycle.run
+        run.end_at(step)
+        self.lifecycle.generation.report_limit(run.total_steps or 0)
+
     def end_restored_run(self) -> None:
         """The restored run is beyond the trainer's limits: make it :attr:`complete`."""
         self.lifecycle.run.total_steps = self.lifecycle.run.step

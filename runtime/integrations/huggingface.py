@@ -42,6 +42,7 @@ _EPOCH_ARGUMENTS = (
     "epoch",
     "train_dataloader",
     "steps_in_epoch",
+    "num_update_steps_per_epoch",
     "start_time",
     "resume_from_checkpoint",
     "epochs_trained",
@@ -238,7 +239,7 @@ class HuggingFaceAdapter:
             loader = self._load_position(loader)
             done = self._batches_done()
             self._require_whole_steps(done)
-            self._plan_end(done)
+            given |= self._plan_end(done)
             checkpoint = progress.random_from or (_FROM_FTRAIN if done else None)
         else:
             first = given["epoch"] == given["epochs_trained"]
@@ -336,20 +337,30 @@ class HuggingFaceAdapter:
                 f"steps with gradient_accumulation_steps={now}: resume with {before}"
             )
 
-    def _plan_end(self, batches_done: int) -> None:
-        """Trainer turns its limit into steps and epochs as if all had this launch's size."""
+    def _plan_end(self, batches_done: int) -> dict[str, int]:
+        """Trainer turns its limit into steps and epochs as if all had this launch's size.
+
+        Returns the arguments of this epoch that have to change.
+        """
         args, state = self._trainer.args, self._trainer.state
-        run = self._driver.lifecycle.run
-        if args.max_steps > 0:
+        sizes = self._driver.lifecycle.run.sizes
+        if args.max_steps <= 0 and sizes.resize is not None:
+            state.max_steps = self._last_step(self._epochs_done(batches_done))
+            self._driver.end_at(state.max_steps)
+        elif args.max_steps <= 0:
+            self._warn_of_other_end(batches_done)
+        elif sizes.size.resized:
             accumulation = args.gradient_accumulation_steps
             steps = batches_done // accumulation + state.max_steps - state.global_step
+            if self._own_epochs == sys.maxsize:  # a stream, which it would end at max_steps batches
+                self._steps_in_epoch = max(self._steps_in_epoch, steps * accumulation)
+                return {
+                    "steps_in_epoch": self._steps_in_epoch,
+                    "num_update_steps_per_epoch": self._steps_in_epoch // accumulation,
+                }
             epochs = math.ceil(steps / math.ceil(self._steps_in_epoch / accumulation))
             state.num_train_epochs = max(state.num_train_epochs, self._progress.epoch + epochs)
-        elif run.sizes.resize is not None:
-            state.max_steps = self._last_step(self._epochs_done(batches_done))
-            run.end_at(state.max_steps)
-        else:
-            self._warn_of_other_end(batches_done)
+        return {}
 
     def _epochs_done(self, batches_done: int) -> float:
         return self._progress.epoch + batches_done / self._steps_in_epoch

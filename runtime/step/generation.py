@@ -124,9 +124,8 @@ class Generation:
         self.page[Word.COMPLETE] = small is not None and run.finished
         if self.follows_plan and not run.finished:
             self.page[Word.RESUMED] = run.step_offset + 1
-        if run.step_offset or run.inherited_step >= 0:
-            total = run.total_steps or 0
-            self.page[Word.TOTAL_STEPS] = int(total) if math.isfinite(total) else 0
+        if run.step_offset or run.inherited_step >= 0 or run.sizes.size.resized:
+            self.report_limit(run.total_steps or 0)
         return small
 
     def barrier(self, waiting: Writing) -> RestoreBarrier:
@@ -212,6 +211,10 @@ class Generation:
         self.page[Word.STEP] = self.page[Word.BEGAN_STEP] = step
         if saved:
             self.page[Word.KEPT_STEP] = step
+
+    def report_limit(self, total_steps: float) -> None:
+        """The run ends at another step than the script has given."""
+        self.page[Word.TOTAL_STEPS] = int(total_steps) if math.isfinite(total_steps) else 0
 
     def report_nothing_left(self, step: int) -> None:
         """Other replica groups have ended the run, so no more steps are expected of this one."""

@@ -65,6 +65,8 @@ def test_three_nodes_then_two_then_three_follow_one_process(tmp_path, monkeypatc
         assert sizes(tmp_path)[-2:] == [(3, 2), (2, 3)]
         assert "3 at 2 nodes, 2 at 3 nodes" in launch.shown
         assert "2 instead of 3, and gradient accumulation keeps the global batch" in launch.shown
+        assert "the global batch is 12 samples (was 12)" in launch.shown
+        assert not launch.events("rate_jump")
         require_reference(tmp_path, launch)
 
 

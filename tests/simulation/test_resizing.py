@@ -186,6 +186,22 @@ def test_a_size_that_the_script_refuses_is_given_up():
     assert [incident.steps_recomputed for incident in cluster.incidents[1:]] == [0]
 
 
+@pytest.mark.parametrize("refused", [(6,), (6, 4)])
+def test_damage_that_shows_after_the_first_steps_fails_the_resize_too(refused):
+    """If the size that the job returns to fails as well, none is left."""
+    cluster = story(DRAINED, ticks=100, drain_ticks=3, max_restarts=0)
+    for _ in range(300):
+        has_grown = (2, 3) in cluster.resizes and cluster.membership.phase is Phase.RUNNING
+        for node in cluster.nodes if has_grown else ():
+            for rank in node.alive_ranks():
+                if rank.world_size in refused:
+                    node.kill(rank.rank, "resize", "the rate is 0")
+        cluster.tick()
+    assert cluster.resizes == [(0, 3), (3, 2), (2, 3), (3, 2)]
+    assert cluster.disk.size.pinned == "it can't run on 3 nodes: the rate is 0"
+    assert cluster.exit_code == (None if refused == (6,) else 2)
+
+
 @pytest.mark.soak
 def test_a_coordinator_may_die_during_shrinking_and_growing():
     lost = Fault(40, "node_dies", 1, ticks=70)

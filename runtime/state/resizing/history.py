@@ -43,6 +43,7 @@ class Check(msgspec.Struct, frozen=True):
 class Size(msgspec.Struct, frozen=True):
     """What a snapshot records.  Each pair is for steps and for updates."""
 
+    resized: bool = False  # at any time
     limits: tuple[float | None, float | None] = None, None  # as the script gives them
     shifts: tuple[int, int] = 0, 0
     epoch_steps: int = 0  # of a trainer whose limit is in epochs
@@ -100,6 +101,7 @@ class SizeHistory:
                 returns=check is not None and check.ranks_before == self._ranks,
             )
         self.change(shifts=shifts, update=before.update, check=check, pinned=before.pinned)
+        self.change(resized=before.resized or self.resize is not None)
 
     def _shifted(
         self, before: Size, done: tuple[int, int], resize: Resize
@@ -112,7 +114,8 @@ class SizeHistory:
             if new is None or old == new:
                 continue
             # A run that had ended, and is launched with a higher limit, is meant to go on.
-            if old and done[at] < old + shifts[at] and resize.explains(old, new, 1 / resize.growth):
+            may_follow = old and (resize.in_launch or done[at] < old + shifts[at])
+            if old and may_follow and resize.explains(old, new, 1 / resize.growth):
                 lengths[at] = old, new
             else:
                 is_edited = True

@@ -227,7 +227,7 @@ def test_a_decay_of_a_fixed_length_neither_jumps_nor_ends_early(first, ranks):
 
     before = start(2)
     rates = before.train(first) + start(ranks).resume(before).train()
-    assert len(rates) == first + (600 - first) * 2 // ranks
+    assert len(rates) == first + math.ceil((600 - first) * 2 / ranks)
     assert max(abs(one - other) for one, other in itertools.pairwise(rates)) < 0.04 * BASE
     assert 0 < rates[-1] < 0.001 * BASE
 
@@ -294,6 +294,12 @@ def test_a_new_launch_with_another_limit_is_still_an_edit(done, ranks, steps):
     second = Rank(ranks, cosine(steps), steps=steps).resume(first, in_launch=False)
     assert (second.run.total_steps, second.scheduler.last_epoch) == (steps, done)
     assert f"the script changed scheduler.T_max from 100 to {steps}" in second.notes[0]
+
+
+def test_a_complete_run_stays_complete_over_an_elastic_resize():
+    first = Rank(2, cosine(100), steps=100)
+    first.train()
+    assert Rank(1, cosine(200), steps=200).resume(first).train() == []
 
 
 def test_a_trainer_with_more_epochs_on_another_size_keeps_its_place():
