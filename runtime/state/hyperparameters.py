@@ -18,8 +18,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.state.resizing.ratios import Resize
-from ftrain.runtime.state.resizing.stretching import Settings, is_on_curve, stretch
+from ftrain.runtime.state.resize.ratios import Resize
+from ftrain.runtime.state.resize.stretching import Settings, is_on_curve, stretch
 from ftrain.runtime.state.schedules import Curve, Schedule
 
 _PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "param_names"})

@@ -26,7 +26,7 @@ from ftrain.runtime.state.long_work import LongWork
 from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
-from ftrain.runtime.state.resizing import history
+from ftrain.runtime.state.resize import history
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck

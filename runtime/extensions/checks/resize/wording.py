@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftrain.recovery.protocol.resize_effect import ResizeEffect
-from ftrain.runtime.state.resizing.history import Update
+from ftrain.runtime.state.resize.history import Update
 from ftrain.runtime.step.accumulation import KEY
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftrain.runtime.state.resizing.ratios import Resize, distance
+from ftrain.runtime.state.resize.ratios import Resize, distance
 from ftrain.runtime.state.schedules import Curve, Schedule
 
 Path = tuple[Any, ...]

@@ -16,7 +16,7 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
-from ftrain.runtime.state.resizing.ratios import Resize
+from ftrain.runtime.state.resize.ratios import Resize
 
 STATE_KEY = "size"
 
