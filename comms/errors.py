@@ -179,6 +179,10 @@ class NumericsError(FtrainError, ArithmeticError):
         self.kind, self.step, self.origin = kind, step, origin
 
 
+class SkipError(FtrainError):
+    """A skip can't leave out the batch of a loop that fetches its own."""
+
+
 class CorruptionError(FtrainError, ValueError):
     """Bytes do not match their digest."""
 

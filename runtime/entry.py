@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, rank_environment
-from ftrain.comms.errors import NumericsError
+from ftrain.comms.errors import NumericsError, SkipError
 from ftrain.comms.handoff import run_handoff
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.runtime.base.patching.catalog import IN_PLACE, missing
@@ -105,13 +105,15 @@ def full_disk(error: BaseException) -> str:
     return explain_failure(error) or ""
 
 
-def numerics_error(*, raised: bool = False) -> NumericsError | None:
-    """After the script has ended, in any way: a non-finite update that it has not been told of."""
+def numerics_error(*, raised: bool = False) -> NumericsError | SkipError | None:
+    """After the script has ended, in any way: a non-finite update that it has not been told of,
+    or a bad batch that has ended its loop although the step was skipped."""
     if not is_loaded():
         return None
     from ftrain.runtime.extensions.numerics.non_finite import unreported
+    from ftrain.runtime.step.skipped.dry_runs import early_end
 
-    return unreported(raised=raised)
+    return unreported(raised=raised) or (None if raised else early_end())
 
 
 def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:

@@ -51,6 +51,7 @@ from ftrain.runtime.step.generation import note, unsaved
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head, passes_through
 from ftrain.runtime.step.shared_steps import SharedSteps
+from ftrain.runtime.step.skipped.dry_runs import unfinished
 
 __all__ = ["Session", "linger", "unsaved"]
 
@@ -420,6 +421,14 @@ class Session:
         return self._lifecycle.discarding
 
     @property
+    def skipping(self) -> bool:
+        """Whether this step is skipped, and its body runs only so that the loop fetches its batch.
+
+        ftrain trains nothing in it.  The script may ``continue`` once it has fetched the batch.
+        """
+        return self._lifecycle.skipping
+
+    @property
     def exit_code(self) -> int:
         """What a script that has :attr:`stopped` should exit with.  Under plain python 75, or 1 if
         the checkpoint failed; under ``ftrain launch`` 0, and the launcher exits with 75."""
@@ -707,6 +716,8 @@ def _in_hydra_sweep() -> bool:
 
 def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:
     """The update of ``step``; for None, the step and update whose batch may have just raised."""
+    if step is None and (skipped := unfinished()) is not None:
+        return skipped.step, skipped.update
     lifecycle = _current() if _current is not None else None
     if lifecycle is None:
         return -1 if step is None else step, None

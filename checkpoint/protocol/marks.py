@@ -105,7 +105,7 @@ class Marks:
         reason = f"by a rollback to step {target.step}"
         mark = Mark(fence - 1, min([target.step, *left]), reason, MarkKind.SET_ASIDE)
         past = [
-            Skip(skip.step, min(skip.count, target.step - skip.step))
+            replace(skip, count=min(skip.count, target.step - skip.step))
             for skip in self.skips
             if skip.step < target.step
         ]

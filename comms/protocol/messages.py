@@ -198,10 +198,15 @@ class HeldParity:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Skip:
-    """The batches of ``count`` steps, from ``step`` on, are drawn and not trained on."""
+    """The batches of ``count`` steps, from ``step`` on, are drawn and not trained on.
+
+    ``runs_body``: a loop that fetches its own batches runs its body to do so.  Without it, as in
+    the skips that earlier releases have stored, such a loop fetches nothing in these steps.
+    """
 
     step: int
     count: int = 1
+    runs_body: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +217,8 @@ class FailedUpdate:
     samples: int  # of all ranks
     batch: str = ""  # which one the rank raised on, in words
     dropped: bool = False  # it was not finite, and the framework has left it out by itself
+    skipped: bool = False  # already, and the loop's body has run only to fetch the batch
+    repeated: bool = False  # it has the batch of the skipped update before it
 
 
 @dataclass(frozen=True, slots=True)

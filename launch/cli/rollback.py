@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -80,7 +81,7 @@ def rollback(
     assert marks.rollback is not None
     aside = sorted({version.step for version in history if not marks.rollback.shows(version)})
     newest = max((version.key for one in surveys for version in one.versions), default=target.key)
-    dropped = [skip for skip in before.skips_from(step) if skip not in skips]
+    dropped = [one for one in before.skips_from(step) if replace(one, runs_body=True) not in skips]
     return {
         "places": places,
         "step": step,
@@ -108,7 +109,7 @@ def _parse_skip(text: str, step: int) -> Skip:
             f"--skip {text} begins before step {step}, whose checkpoint has already trained on "
             f"step {first}: roll back to step {first} or earlier, or begin the range at {step}"
         )
-    return Skip(first, end - first)
+    return Skip(first, end - first, runs_body=True)
 
 
 def _hold(stack: ExitStack, run: Path, store: DurableStore) -> None:

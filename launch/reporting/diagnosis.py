@@ -147,10 +147,10 @@ class DiagnosisSummary:
                 self.decisions.append(event)
                 stopped = decision.action is Action.LEARNING_STOPPED
                 self.learning_stopped_at = decision.step if stopped else None
-                if decision.skip is not None:
-                    self.skipped[decision.skip] = decision.samples_lost
+                if (skip := decision.skip) is not None:
+                    self.skipped[Skip(skip.step, skip.count)] = decision.samples_lost
                 for skip in decision.withdrawn:
-                    self.skipped.pop(skip, None)
+                    self.skipped.pop(Skip(skip.step, skip.count), None)
             case AuditEvent(data=verdict):
                 self.audit_s += verdict.seconds
                 if verdict.outcome is Outcome.EQUAL:

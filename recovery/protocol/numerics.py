@@ -11,6 +11,9 @@ fails again, also on a spare if any     the batch or model   skip it if the budg
 A lasting spike or overflow is not replayed.  It leads to a rewind (rewind.py), as do bad batches in
 a row.
 
+A loop that fetches its own batches runs its body in a skipped step.  If the body fails there, a
+single skip is tried without it, which suits a loop that picks its batch by the step's number.
+
 The first replay takes a snapshot before the failed update, and whatever follows starts from that.
 
 Only the step's own result moves a replay on.  Any other failure leaves the state as it is, so the
@@ -52,6 +55,12 @@ REPLAYS_MAX = 10  # in that window, apart from those that led to a skip
 _RAISED = (FailureKind.EXCEPTION, FailureKind.CUDA_OOM)
 _LASTING = (FailureKind.SPIKE, FailureKind.OVERFLOW)
 _BY_HAND = "go back with `ftrain checkpoints rollback RUN --step N [--skip A:B]`"
+_FETCH_ONLY = "After the loop has fetched its batch, add `if session.skipping: continue`"
+_ONLY_DATA = "With Session(data=), a skip leaves out no batch that the loop fetches besides"
+_OWN_CURSOR = (
+    "Choose the batch by `step`, a global RNG or an integer in session.state, and not by a count "
+    "of updates"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,12 +123,16 @@ class NumericsRules:
         return Ruling(ruling.state, earlier.decisions + ruling.decisions)
 
     def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
-        if not self.config.enabled or failure.step < 0:
+        if failure.step < 0 or is_consequence(failure):
+            return False
+        if failure.update is not None and (failure.update.skipped or failure.update.repeated):
+            return failure.kind in (FailureKind.NON_FINITE, *_RAISED)
+        if not self.config.enabled:
             return False
         if failure.kind in (FailureKind.NON_FINITE, *_LASTING):
             return True
         skippable = self.config.skips_max > 0 and not self.in_fleet and failure.update is not None
-        return skippable and failure.kind in _RAISED and not is_consequence(failure)
+        return skippable and failure.kind in _RAISED
 
     def _judge(self, state: ReplayState, failed: FailedStep, nodes: Nodes) -> Ruling:
         if self.in_fleet:
@@ -129,6 +142,8 @@ class NumericsRules:
             if state.replay is not None and state.replay.replaced not in (-1, *nodes.members):
                 nodes.quarantine.take_back(state.replay.replaced, f"a lasting {kind} came first")
             return self._rewind(state, failed, failed.step, f"begins a lasting {kind}")
+        if (ruling := _judge_skip(state, failed)) is not None:
+            return ruling
         replay, origin = state.replay, failed.origin
         again = replay is not None and _is_same(replay.failed, failed)
         on_spare = replay is not None and replay.replaced not in (-1, *nodes.members)
@@ -163,7 +178,10 @@ class NumericsRules:
     def _blame_batch(self, state: ReplayState, failed: FailedStep, no_spare: str) -> Ruling:
         """The step fails every time; ``no_spare``: why it was not tried on a spare."""
         update, confirmed = failed.failure.update, not no_spare
-        skip = update.steps if update is not None else Skip(failed.step)
+        if update is not None and update.skipped:
+            why = "is skipped, but its batch can't be consumed, because the loop's body fails"
+            return _withdraw(state, failed, why, _FETCH_ONLY, _covering(state.skips, failed.step))
+        skip = replace(update.steps if update is not None else Skip(failed.step), runs_body=True)
         why = "fails on a spare too, so the cause is its batch or the model"
         if no_spare:
             why = (
@@ -172,6 +190,12 @@ class NumericsRules:
             )
         row = state.row if state.row and skip.step <= _end(state.row[-1]) else ()
         recent = sum(0 <= skip.step - one.step < SKIP_WINDOW_STEPS for one in state.skips)
+        if len(row) >= SKIPS_IN_ROW_MAX and not all(one.runs_body for one in row):
+            why = (
+                f"fails too: the batch of step {row[0].step} can't be consumed, because the loop's "
+                "body fails on it, so it has probably come again"
+            )
+            return _withdraw(state, failed, why, _FETCH_ONLY, row)
         if len(row) >= SKIPS_IN_ROW_MAX and self.config.rewinds_max:
             why = f"is the last of {len(row) + 1} batches in a row that fail"
             return self._rewind(replace(state, row=row), failed, row[0].step, why)
@@ -181,8 +205,9 @@ class NumericsRules:
                 f"is the last of {len(row) + 1} batches in a row that fail, so the script or the "
                 "state is at fault, and none of them is skipped"
             )
-            return _stop(state, failed, why, f"Fix the script, or {_BY_HAND}", withdrawn=row)
-        if any(one.step <= failed.step < _end(one) for one in state.skips):
+            ways = f"Fix the script, or {_BY_HAND}. {_ONLY_DATA}"
+            return _stop(state, failed, why, ways, withdrawn=row)
+        if _covering(state.skips, failed.step):
             return _stop(state, failed, "fails although it is skipped", "Fix the script")
         # Without ftrain, the framework would have left this update out and continued.
         allowed = update is not None and update.dropped and not self.config.skips_max
@@ -228,7 +253,7 @@ class NumericsRules:
             ways = "Lower the learning rate, fix the data or the script, or raise that limit"
             return _withdraw(state, failed, why, ways, row)
         steps = range(skip.step, planned.end)
-        new = sum(not any(one.step <= step < _end(one) for one in state.skips) for step in steps)
+        new = sum(not _covering(state.skips, step) for step in steps)
         state = replace(
             state,
             skips=tuple(sorted({*state.skips, skip})),
@@ -250,8 +275,32 @@ def with_replay(plan: RestorePlan, state: ReplayState) -> RestorePlan:
     return replace(plan, replay_from=state.replay.failed.update_start)
 
 
+def _judge_skip(state: ReplayState, failed: FailedStep) -> Ruling | None:
+    """The ruling if the failure shows, without a replay, that a skip has not worked."""
+    if (update := failed.failure.update) is None:
+        return None
+    if update.repeated:
+        why = "has the batch of the skipped update before it, so the skip has left nothing out"
+        before = _covering(state.skips, update.steps.step - 1)
+        return _withdraw(state, failed, why, _OWN_CURSOR, before)
+    tried = [one for one in _covering(state.row, failed.step) if one.runs_body]
+    if not (update.skipped and tried):
+        return None
+
+    def without_body(skips: tuple[Skip, ...]) -> tuple[Skip, ...]:
+        return tuple(replace(one, runs_body=False) if one in tried else one for one in skips)
+
+    state = replace(state, skips=without_body(state.skips), row=without_body(state.row))
+    text = "is skipped, and the loop's body fails in it: skipping it without the body"
+    return _ruling(state, Action.REPLAY, failed, text)
+
+
 def _end(skip: Skip) -> int:
     return skip.step + skip.count
+
+
+def _covering(skips: Sequence[Skip], step: int) -> tuple[Skip, ...]:
+    return tuple(one for one in skips if one.step <= step < _end(one))
 
 
 def _is_origin(failure: RankFailure) -> bool:
@@ -290,7 +339,7 @@ def _withdraw(
 def _stop(state: ReplayState, failed: FailedStep, why: str, ways: str, **more: Any) -> Ruling:
     failure = failed.failure
     verb = "raised" if failure.kind in _RAISED else "reports:"
-    batch = f" on {failure.update.batch}" if failure.update and failure.kind in _RAISED else ""
+    batch = f" on {failure.update.batch}" if failure.update and failure.update.batch else ""
     text = f"{why}. Rank {failure.rank} (node {failed.node}) {verb} {failure.cause}{batch}. {ways}"
     return _ruling(replace(state, replay=None), Action.STOP, failed, text, **more)
 

@@ -62,7 +62,7 @@ def plan_rewind(
             return None
     if run.total_steps > onset:
         end = min(end, run.total_steps)
-    return Rewind(Skip(start, end - start), update_steps, widenings)
+    return Rewind(Skip(start, end - start, runs_body=True), update_steps, widenings)
 
 
 def pins(steps: Collection[int], rewinds: Sequence[Rewind], update_steps: int) -> tuple[int, ...]:

@@ -126,6 +126,15 @@ class SpikeDetector:
             self._follow()
         return began
 
+    def end(self) -> None:
+        """No update follows: take an open spike for lasting if the loss is still mostly high."""
+        if self.open is not None and self._is_mostly_high():
+            self.lasting = self.lasting or self.open
+
+    def _is_mostly_high(self) -> bool:
+        losses = [one for one in self._losses[-LASTING_UPDATES // 2 :] if one is not None]
+        return 2 * sum(losses) > len(losses)
+
     def _accept(self, name: str, value: float) -> None:
         window = self._windows.setdefault(name, [])
         window.append(value)
@@ -137,8 +146,7 @@ class SpikeDetector:
         calm = not any(self._held[-CALM_UPDATES:])
         if not calm and len(self._held) < LASTING_UPDATES:
             return
-        losses = [one for one in self._losses[-LASTING_UPDATES // 2 :] if one is not None]
-        if not calm and 2 * sum(losses) > len(losses):
+        if not calm and self._is_mostly_high():
             self.lasting = self.lasting or self.open
             self._windows.clear()  # if training goes on, this is the new level
             self._calm.clear()

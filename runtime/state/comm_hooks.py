@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.formats.value_types import attributes_of, set_attributes
 from ftrain.comms.errors import StateError
@@ -45,6 +47,19 @@ class HookStates:
     def state(self) -> dict[int, Any]:
         """What to save, by number of the module."""
         return {n: (type(state).__name__, self._content(n, state)) for n, state in self._states()}
+
+    def remember(self, undo: ExitStack, device: torch.device) -> None:
+        """Have ``undo`` bring the states back.  Error feedback that is not saved is dropped."""
+        encoded = encode_tree(self.state())
+
+        def put_back() -> None:
+            self.restored = decode_tree(encoded, device)
+            self.start(lambda _: None)
+            for number, state in self._states():
+                if (number, "error_dict") in self._skipped:
+                    state.error_dict.clear()
+
+        undo.callback(put_back)
 
     def _states(self) -> Iterator[tuple[int, Any]]:
         for number, module in enumerate(self._modules):

@@ -232,6 +232,17 @@ class Kept:
         self.device = device
         undo.callback(self._set_all, values)
 
+    def put_back(
+        self, saved: Mapping[str, Any], device: torch.device, chosen: Callable[..., bool]
+    ) -> None:
+        """Take from an earlier :meth:`state` the values for which ``chosen`` holds.  It gets the
+        live value, and its saved form then and now."""
+        self.device, now = device, self.state()
+        for key, place in self._places().items():
+            if key in saved and chosen(_value(place), saved[key], now.get(key)):
+                self._restored[key] = saved[key]
+                self._set(key, place)
+
     def clear(self) -> None:
         """Forget all kept values, when the Session is closed."""
         vars(self).update(vars(Kept()))

@@ -108,11 +108,16 @@ class Extraction:
         self._large = True
         return [self._walk(root.value, root.name, root, 0) for root in roots]
 
+    @property
+    def held(self) -> dict[str, torch.Tensor]:
+        """The live tensors that were taken out, by name."""
+        return dict(self._held)
+
     def keep(self) -> Callable[[], dict[str, torch.Tensor]]:
         """Copy the registered objects' tensors.  The result writes them back, and returns them."""
         kept = [one for one in self.tensors if one.changes is not Changes.IN_STEP]
         copies = [one.tensor.to("cpu", copy=True) for one in kept]
-        held = dict(self._held)
+        held = self.held
 
         def write_back() -> dict[str, torch.Tensor]:
             for one, saved in zip(kept, copies, strict=True):

@@ -21,6 +21,7 @@ from ftrain.checkpoint.formats.codec import Deferred, Item, decode_tree, encode_
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.data.position import Stateful
 from ftrain.runtime.state.description import describe
 from ftrain.runtime.state.fsdp1 import fsdp1_units, is_flattened
@@ -375,6 +376,13 @@ class TrainingState:
         """Copy the tensors that the newest small tree refers to, for :meth:`reload_small`."""
         return self._extraction.keep()
 
+    def nested_tensors(self) -> dict[str, torch.Tensor]:
+        """The live tensors that the newest small tree refers to, by name."""
+        return self._extraction.held
+
+    def prevent_updates(self, patches: Patches, on_update: Callable[[], None]) -> None:
+        """For a skipped step: turn off a framework's own training, until ``patches`` is closed."""
+
     def compared_shares(self) -> list[str] | None:
         """The sets of replicas that all ranks compare, this rank's of them; None: only DDP's."""
         return None
@@ -644,7 +652,8 @@ class TrainingState:
     ) -> None:
         """Undo this process's changes to buffers, hyperparameters and objects since ``small``.
 
-        ``nested``: the tensors that it refers to.  Without them their objects stay as they are.
+        ``nested``: the tensors that it refers to.  Without them their objects stay as they are,
+        as do those that ``small`` lacks.
         """
         insertion = self._insertion(nested)
 
@@ -659,7 +668,7 @@ class TrainingState:
                 group.update(values)
         with steps_prevented(self._optimizers.values()):
             for name, value in self.objects.items():
-                if complete(saved := small["objects"][name]):
+                if name in small["objects"] and complete(saved := small["objects"][name]):
                     live = _state_of(value) if is_changed(saved) else None
                     value.load_state_dict(insertion.insert(saved, live))
         self._entries = insertion.insert(small["state_dict"])

@@ -55,6 +55,7 @@ from ftrain.runtime.step.observers.base import Events, standard_observers
 from ftrain.runtime.step.protocol.boundaries import Boundaries
 from ftrain.runtime.step.rollback.parking import Rollback
 from ftrain.runtime.step.rollback.replacement import RankReplacement
+from ftrain.runtime.step.skipped.dry_runs import DryRuns
 from ftrain.runtime.step.strategy import StopRequested, StrategyContext, strategy_for
 from ftrain.runtime.step.unregistered import UnregisteredOptimizers
 
@@ -205,6 +206,7 @@ class StepLifecycle:
         plan, batch = self.generation.plan, self._batch_settings
         accumulate = 1 if batch.policy is BatchPolicy.CONSTANT else batch.accumulate
         self.skips.begin(plan.skips if plan is not None else (), self.run.step, accumulate)
+        self._dry_runs = DryRuns(self)
         self._skipping = False  # the current step is left out
         self.idle = False  # by this replica group only, because it is slower than others
         numerics = self.generation.environment.config.numerics
@@ -254,6 +256,7 @@ class StepLifecycle:
         if not self._generation_open:
             return
         self._generation_open = False
+        self.abandon_step()
         self.drop_boundary()
         self.stage, self.batch = Stage.STOPPED, None
         self.strategy.close()
@@ -381,14 +384,21 @@ class StepLifecycle:
         self.generation.report_start(self.run.step, saved=True)
 
     def begin_step(self, draw: Callable[[], Any]) -> bool:
-        """Begin the next step that is not skipped, with the batch that ``draw`` returns.
+        """Begin the next step whose body runs, with the batch that ``draw`` returns.
 
         Returns False if all steps are done, ``draw`` raised StopIteration, or the run has stopped.
         """
         while self._begin_step(draw):
             if self._skipping and not self.idle:
                 self.warn(self.skips.notice(self.run.step))
-            if not self._skipping or self.enters_skips:
+            if self.enters_skips:
+                return True
+            if not self._skipping:
+                if self.skips.planned:
+                    self._dry_runs.begin()
+                return True
+            if not (self.idle or self.discarding) and self._dry_runs.is_needed():
+                self._dry_runs.begin()
                 return True
             self.end_step()
             if self.stage is not Stage.BETWEEN_STEPS:
@@ -397,7 +407,7 @@ class StepLifecycle:
 
     @property
     def skipping(self) -> bool:
-        """Whether the current step is left out, which a loop sees only with ``enters_skips``."""
+        """Whether the current step is left out."""
         return self._skipping and self.stage is Stage.IN_STEP
 
     @property
@@ -476,6 +486,9 @@ class StepLifecycle:
             return
         began_ns = self._cpu_ns()
         self.skips.close_step()
+        if self.skips.planned:
+            self._dry_runs.end()
+            self.logged = {} if self._skipping else self.logged
         if self.discarding:
             self.stage, self.batch = Stage.BETWEEN_STEPS, None
             self.run.step += 1  # the script may step its optimizer in some steps only
@@ -547,6 +560,7 @@ class StepLifecycle:
     def abandon_step(self) -> None:
         """Leave the current step uncounted."""
         if self.stage is Stage.IN_STEP:
+            self._dry_runs.abandon()
             self.stage, self.batch = Stage.BETWEEN_STEPS, None
 
     def _record(self, now_ns: int) -> None:
@@ -961,9 +975,9 @@ class StepLifecycle:
 
     @property
     def _keeps_weights(self) -> bool:
-        return self.stage is Stage.STOPPED or (
-            self.discarding and not self.rollback.obstacles.warming_up
-        )
+        if self.stage is Stage.STOPPED or self._dry_runs.frozen is not None:
+            return True
+        return self.discarding and not self.rollback.obstacles.warming_up
 
     def _tell_strategy(self, optimizer: torch.optim.Optimizer | None) -> None:
         try:
@@ -972,6 +986,9 @@ class StepLifecycle:
             self._stop()
 
     def _before_scaler(self) -> None:
+        if self._dry_runs.frozen is not None:
+            self._dry_runs.on_update()
+            return
         self._tell_strategy(None)
         self.stepped = True  # also when the scaler finds an inf and skips the optimizer
         self.optimizer_steps += 1
@@ -1043,6 +1060,10 @@ class StepLifecycle:
                 call()
 
     def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if self._dry_runs.frozen is not None:  # the script has kept a reference to step()
+            self._in_optimizer = False
+            self._dry_runs.on_update()
+            return
         self.stepped, self._in_optimizer = True, False
         self.optimizer_steps += 1
         self._count_update()

@@ -44,8 +44,8 @@ def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path, reques
         assert launch.wait(TIMEOUT_S) == 0
     assert [event["data"]["step"] for event in launch.events("spike")] == [41]
     assert [(e["data"]["action"], e["data"]["skip"]) for e in launch.events("numerics")] == [
-        ("rewind", {"step": 31, "count": 30}),
+        ("rewind", {"step": 31, "count": 30, "runs_body": True}),
         ("learning_stopped", None),
-        ("rewind", {"step": 170, "count": 30}),
+        ("rewind", {"step": 170, "count": 30, "runs_body": True}),
     ]
     assert len({row["count"] for row in rows(tmp_path / "counts.jsonl")[5:44]}) == 1

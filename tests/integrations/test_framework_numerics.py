@@ -12,6 +12,7 @@ from framework_runs import (
     libraries_for,
     plain,
     roll_back,
+    samples,
     with_bad_batches,
 )
 
@@ -78,6 +79,17 @@ def test_trainer_skips_a_batch_that_raises(tmp_path, options):
     found = assert_same_but(run, expected, *TRAINERS_LOG)
     assert found["loss"] == pytest.approx(expected[1]["loss"] * 10 / 9)
     assert "overflows" not in options or found["scale"] == 1024 / 4
+
+
+def test_trainer_is_rewound_past_the_batches_of_a_lasting_spike(tmp_path):
+    run, script = tmp_path / "ftrain", "huggingface_spike_job.py"
+    kills = [["training_step", 80]]
+    (rewind,), _ = with_bad_batches(run, script, "numerics=rewind", kills=kills)
+    assert (rewind["action"], rewind["step"], rewind["samples_lost"]) == ("rewind", 50, 30 * 32)
+    assert (run / "reached-training_step-80").exists()
+    expected = plain(tmp_path / "plain", script, left_out=list(range(40, 70)))
+    assert assert_same_but(run, expected)["steps"] == 100
+    assert set(samples(tmp_path / "plain")) == {*range(40 * 32), *range(70 * 32, 100 * 32)}
 
 
 def test_lightning_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):

@@ -70,6 +70,8 @@ SESSION = Feature(
         *_each("torch.optim.lr_scheduler:LRScheduler#", "_step_count _last_lr"),
         "torch.optim.lr_scheduler:SequentialLR#_schedulers",
         *_each("torch.amp:GradScaler#", "_scale _growth_tracker _per_optimizer_states"),
+        "torch.utils._python_dispatch:TorchDispatchMode.ignore_compile_internals",
+        "torch._ops:OpOverload#_schema",
         f"{_JOIN}:Join._get_num_nonjoined_procs",
         *_each(f"{_JOIN}:Join#", "_enable _device _process_group _throw_on_early_termination"),
         f"{_JOIN}:Joinable#_join_config",
@@ -78,7 +80,8 @@ SESSION = Feature(
     "given GradScaler's `step` and `update`, to count updates and wait for the snapshot. "
     "`Join.__enter__`, `notify_join_context` and "
     "`_get_num_nonjoined_procs`, to notice uneven steps. The script's handlers of stop signals, to "
-    "tell a stop from the end of the run",
+    "tell a stop from the end of the run. In a skipped step of a loop without `data=`: the "
+    "optimizers' `step`, a dispatch mode that drops writes to the state, and a hook on the models",
 )
 DDP = Feature("DistributedDataParallel", (f"{_DDP}#_comm_hooks",))
 DTENSOR = Feature(
@@ -140,7 +143,7 @@ DEEPSPEED_SESSION = Feature(
         f"{_ZERO}#_hp_mapping",
     ),
     changes="The given engine's `_take_model_step` and its optimizer's `step`, to count updates "
-    "and wait for the snapshot",
+    "and wait for the snapshot. In a skipped step, its `forward`, `backward` and `step`",
 )
 DEEPSPEED_SAVES = Feature(
     "DeepSpeed's checkpoint engine",

@@ -98,6 +98,8 @@ class NonFiniteObserver(StepObserver):
         """Remember the update, in case its snapshot is refused."""
         if self._lifecycle.stepped:
             self._add_update(self._run.step, self._lifecycle.ledger)
+        elif "skipped" in self._lifecycle.ledger:  # its body may have run, on the bad batch
+            self._local.take()
 
     def _add_update(self, end: int, ledger: dict[str, Any]) -> None:
         self._sound = max(self._sound, self._verified)

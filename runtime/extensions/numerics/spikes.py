@@ -14,6 +14,7 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
+from ftrain.recovery.protocol.rewind import AFTER_ONSET, RECURS_WITHIN
 from ftrain.recovery.protocol.spikes import (
     BACKWARD_LOSS,
     GRADIENT_NORM,
@@ -102,12 +103,24 @@ class SpikeObserver(StepObserver):
         if last and self._waiting:
             with self._lifecycle.in_phase(Phase.UNTRACKED):
                 self._judge(keep=0)
+        how_long = f"has lasted {LASTING_UPDATES} updates"
+        if last and self._detector.lasting is None and self._follows_rewind(self._detector.open):
+            self._detector.end()
+            how_long = "follows a rewind, and lasts to the end of the run"
         # It stays in the snapshots, so a kill before the report can't lose it.
         if (spike := self._detector.lasting) is None or not self._rewinds:
             self._detector.lasting = None
             return None
-        text = f"the spike of step {spike.step} has lasted {LASTING_UPDATES} updates ({spike})"
+        text = f"the spike of step {spike.step} {how_long} ({spike})"
         return NumericsError(text, FailureKind.SPIKE, spike.step)
+
+    def _follows_rewind(self, spike: Spike | None) -> bool:
+        """Whether a rewind may only have moved the bad batches to the steps of this spike."""
+        plan, size = self._generation.plan, max(1, self._lifecycle.skips.update_steps)
+        if spike is None or plan is None:
+            return False
+        ends = (one.step + one.count for one in plan.skips if one.count >= AFTER_ONSET * size)
+        return any(end <= spike.step < end + RECURS_WITHIN * size for end in ends)
 
     def close(self) -> None:
         """Remove the listeners."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import torch
+
 from ftrain.runtime.base.patching.catalog import DEEPSPEED_SESSION
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
 from ftrain.runtime.state.step_hooks import StepHooks
 
@@ -61,6 +64,22 @@ class EngineStepHooks(StepHooks):
         if self._cancelled or not getattr(engine.optimizer, "overflow", False):
             return False
         return not engine.fp16_enabled() and _grad_scaler(engine) is None
+
+
+def prevent_training(engine: Any, patches: Patches, on_update: Callable[[], None]) -> None:
+    """Leave the engine only its forward pass: ZeRO has no way to drop accumulated gradients."""
+
+    def forward(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with torch.no_grad():  # no backward pass would free the activations
+            return original(*args, **kwargs)
+
+    def step(*_: Any, **__: Any) -> None:
+        on_update()
+        engine.micro_steps += 1  # the script may ask for the accumulation's boundary
+
+    patches.wrap(engine, "forward", forward)
+    patches.wrap(engine, "backward", lambda _, loss, *args, **kwargs: loss)
+    patches.wrap(engine, "step", step)
 
 
 def progress_of(engine: Any) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.base.patching import catalog as private
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.deepspeed.partitions import (
     PartitionedOptimizer,
     full_shape,
@@ -27,6 +28,7 @@ from ftrain.runtime.integrations.deepspeed.progress import (
     EngineStepHooks,
     is_accumulating,
     load_progress,
+    prevent_training,
     progress_of,
 )
 from ftrain.runtime.integrations.deepspeed.support import (
@@ -103,6 +105,11 @@ class EngineState(TrainingState):
     def hookable(self) -> list[torch.optim.Optimizer]:
         """See :meth:`TrainingState.hookable`."""
         return [*super().hookable(), *self._step_hooks]
+
+    def prevent_updates(self, patches: Patches, on_update: Callable[[], None]) -> None:
+        """See :meth:`TrainingState.prevent_updates`."""
+        for engine in self._stepping.values():
+            prevent_training(engine, patches, on_update)
 
     def resize_obstacle(self) -> str:
         """See :meth:`TrainingState.resize_obstacle`."""

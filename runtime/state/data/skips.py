@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from ftrain.comms.protocol.messages import FailedUpdate, Skip
@@ -32,11 +33,19 @@ class Skips:
         self._open = False  # a failure now may be due to the batch
         self._drawn = False  # ... which the data has counted
         self.dropped_step = -1  # whose non-finite update the framework has left out by itself
+        self.repeated_step = -1  # which has the batch of the skipped update before it
 
     def due(self, step: int) -> bool:
         """Whether ``step`` is left out."""
         planned = self.planned
         return bool(planned) and any(one.step <= step < one.step + one.count for one in planned)
+
+    def runs_body(self, step: int) -> bool:
+        """Whether a loop that fetches its own batches does so in a step that is :meth:`due`.
+
+        A step that has once fetched nothing never does, or all later steps would get other batches.
+        """
+        return all(one.runs_body for one in self.planned if one.step <= step < one.step + one.count)
 
     def notice(self, step: int) -> str:
         """What to tell the user about a step that is :meth:`due`; equal for a whole range."""
@@ -98,7 +107,8 @@ class Skips:
             start = min(step, self._start)
             steps = Skip(start, max(step + 1 - start, self.update_steps or self._accumulate))
         samples = self.batches_in(steps) * self.batch_samples()
-        return FailedUpdate(steps, samples, dropped=step == self.dropped_step)
+        repeated = steps.step <= self.repeated_step < steps.step + steps.count
+        return FailedUpdate(steps, samples, dropped=step == self.dropped_step, repeated=repeated)
 
     def batches_in(self, update: Skip) -> int:
         """How many batches the steps of one update have."""
@@ -112,4 +122,4 @@ class Skips:
         batch = f"batch {data.index - self._drawn} of epoch {data.epoch}"
         if self.batches_of(step) > 1:  # a framework may draw them all before it trains on any
             batch += ", or an earlier one of its step"
-        return FailedUpdate(update.steps, update.samples, batch)
+        return replace(update, batch=batch, dropped=False)

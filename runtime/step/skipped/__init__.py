@@ -1,0 +1,1 @@
+"""Skipped steps in a loop that fetches its own batches."""
