@@ -534,9 +534,12 @@ class StepDriver:
         return self.lifecycle.stepped or self._skipped
 
     def _batches_of(self, step: int) -> int:
-        """The number of batches in ``step``; a guess if the step is unfinished."""
+        """The number of batches in ``step``; a guess if the step is unfinished, or long ago."""
+        earlier = dict(self._earlier_batches)
+        if earlier and step < min(earlier):  # as the onset of a lasting spike is
+            return max(earlier.values())
         whole = 0 if self._step_done or self.position is None else self.position.multiple
-        return dict(self._earlier_batches).get(step, max(self.batches, whole))
+        return earlier.get(step, max(self.batches, whole))
 
     @property
     def skipping(self) -> bool:

@@ -68,7 +68,7 @@ def build():
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
 
     def train(step, loss):
-        parts["scaler"].scale(loss).backward()
+        parts["scaler"].scale(loss * (1 / ACCUMULATE)).backward()
         if (step + 1) % ACCUMULATE == 0:
             parts["scaler"].step(optimizer)
             parts["scaler"].update()
@@ -151,7 +151,9 @@ def main(*arguments):
         if name != "optimizer"
     }
     Path(f"result{dist.get_rank()}.json").write_text(json.dumps(result))
-    del parts, train, session, steps
+    if session is None:  # PowerSGD's callbacks may abort an interpreter that is shutting down
+        dist.barrier()
+        os._exit(0)
     dist.destroy_process_group()
 
 

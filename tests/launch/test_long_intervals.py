@@ -102,7 +102,7 @@ def test_a_bad_batch_is_found_by_a_replay_of_hundreds_of_steps(tmp_path):
 
         (skip,) = wait_for(skips, 200)
         bad = int((tmp_path / "fault").read_text())
-        assert skip["skip"] == {"step": bad, "count": 1}
+        assert skip["skip"] == {"step": bad, "count": 1, "runs_body": True}
         wait_for(lambda: any(r.step > bad + 1 for r in read_status(launch.run_dir).nodes[0].ranks))
         stop(launch)
         assert launch.events("numerics")[0]["data"]["step"] == bad

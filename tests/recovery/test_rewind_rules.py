@@ -1,6 +1,7 @@
 """Which steps a rewind leaves out, and that retention keeps a checkpoint before them."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -25,7 +26,7 @@ from ftrain.runtime.base.config.resolve import resolve
 )
 def test_the_range(onset, update_steps, run, skip):
     planned = plan_rewind((), onset, update_steps, run)
-    assert (planned and planned.skip) == skip
+    assert (planned and planned.skip) == (skip and replace(skip, runs_body=True))
 
 
 @pytest.mark.parametrize("seed", range(20))

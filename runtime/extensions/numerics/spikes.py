@@ -135,6 +135,8 @@ class SpikeObserver(StepObserver):
 
     @guarded(SPIKES)
     def _on_backward(self, roots: Sequence[torch.Tensor]) -> None:
+        if self._lifecycle.skips.planned and self._lifecycle.skipping:  # nothing is trained
+            return
         for root in roots:
             if root.numel() == 1:
                 self._add(BACKWARD_LOSS, unscaled(root))
