@@ -300,8 +300,18 @@ def encode_record(content: DataclassInstance) -> bytes:
     """A small file's content, as JSON with its digest in ``xxh3``; the only encoding of it that
     :func:`decode_record` accepts."""
     plain = replace(content, xxh3="")
-    digest = digest_of(msgspec.json.encode(plain)).hex()
-    return msgspec.json.format(msgspec.json.encode(replace(plain, xxh3=digest))) + b"\n"
+    digest = digest_of(_compact(plain)).hex()
+    return msgspec.json.format(_compact(replace(plain, xxh3=digest))) + b"\n"
+
+
+def _compact(record: DataclassInstance) -> bytes:
+    if not isinstance(record, MarksFile):
+        return msgspec.json.encode(record)
+    fields = msgspec.to_builtins(record)
+    for skip in fields["content"]["skips"]:
+        if not skip["runs_body"]:  # earlier releases computed their digests without that key
+            del skip["runs_body"]
+    return msgspec.json.encode(fields)
 
 
 def _content(path: Path) -> bytes:

@@ -125,13 +125,14 @@ class NumericsRules:
     def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
         if failure.step < 0 or is_consequence(failure):
             return False
-        if failure.update is not None and (failure.update.skipped or failure.update.repeated):
-            return failure.kind in (FailureKind.NON_FINITE, *_RAISED)
+        update = failure.update
+        if update is not None and failure.kind in _RAISED and (update.skipped or update.repeated):
+            return True  # also for a rollback's skip, whatever the settings are
         if not self.config.enabled:
             return False
         if failure.kind in (FailureKind.NON_FINITE, *_LASTING):
             return True
-        skippable = self.config.skips_max > 0 and not self.in_fleet and failure.update is not None
+        skippable = self.config.skips_max > 0 and not self.in_fleet and update is not None
         return skippable and failure.kind in _RAISED
 
     def _judge(self, state: ReplayState, failed: FailedStep, nodes: Nodes) -> Ruling:

@@ -66,7 +66,9 @@ def train(case):
         ftrain.runtime.deepspeed.use()
     engine, session = engine_of(stage, precision), None
     if not WITH_FTRAIN:
-        steps = plain_steps(case)
+        steps = plain_steps(
+            case, torch.no_grad()(lambda step: engine(batch_of(step, 6, 8).bfloat16()))
+        )
     elif case == "engine":
         steps = checkpointed_steps(engine)
     else:

@@ -31,10 +31,14 @@ def batch_of(step, *shape, rank=RANK):
     return torch.randn(shape, generator=generator).pin_memory().to(GPU, non_blocking=True)
 
 
-def plain_steps(case):
-    """The steps of a run without ftrain."""
+def plain_steps(case, forward):
+    """The steps that a script without ftrain trains in.  In a skipped one, dropout still draws."""
     skipped = OPTIONS["bad_batch_at"] if case.endswith("_skipping") else None
-    return (step for step in range(STEPS) if step != skipped)
+    for step in range(STEPS):
+        if step == skipped:
+            forward(step)
+        else:
+            yield step
 
 
 def flatten_parameters(model):

@@ -172,7 +172,7 @@ def train(case):
     elif "resharded" in case:
         steps = range(load_whole(one, OPTIONS["whole"]), STEPS)
     else:
-        steps = plain_steps(case)
+        steps = plain_steps(case, lambda step: (one.backward(step), optimizer.zero_grad()))
     probe = Probe(case)
     for step in steps:
         if not WITH_FTRAIN and case == "fsdp_without_dropout" and step == OPTIONS["whole_at"]:

@@ -127,14 +127,13 @@ def values_of(module):
 def main(*arguments):
     dist.init_process_group("gloo")
     (parts, train), session, state = build(), None, {}
-    steps = enumerate(range(STEPS))
     if "plain" not in arguments:
         import ftrain
 
         session = ftrain.Session(**parts, total_steps=STEPS)
-        steps, state = session.steps(), session.state
+        state = session.state
     state.setdefault("position", 0)
-    for step, _ in steps:
+    for step, _ in enumerate(range(STEPS)) if session is None else session.steps():
         batch, number = get_batch(step, session, state)
         if step in OPTIONS.get("left_out", ()) or (OPTIONS.get("continues") and session.skipping):
             continue

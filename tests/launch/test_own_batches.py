@@ -70,10 +70,12 @@ def stored_skips(launch):
     return RecoveryStore(launch.run_dir / "state").state.skips
 
 
-@pytest.mark.parametrize("source", ["rng", "cursor"])
-def test_a_skip_consumes_its_batches_despite_kills(tmp_path, source):
+@pytest.mark.parametrize(
+    ("source", "in_place"), [("rng", False), ("cursor", True)], ids=["rng", "cursor in place"]
+)
+def test_a_skip_consumes_its_batches_despite_kills(tmp_path, source, in_place):
     options = {"source": source, "accumulate": 2, "nan": [8]}
-    launch = run(tmp_path, SKIP, kills=[9, 11], **options)
+    launch = run(tmp_path, SKIP, f"recovery.in_place={in_place}", kills=[9, 11], **options)
     assert decisions(launch) == [("replay", 9), ("skip", 9)]
     assert len(list(tmp_path.glob("killed-*"))) == 2
     assert samples_lost(launch) == "4"  # batches of unknown size
