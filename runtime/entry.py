@@ -109,7 +109,7 @@ def resize_damage(error: BaseException) -> str:
     """If the script's schedule has raised ``error`` just after a resize, say so; else ""."""
     if not is_loaded():
         return ""
-    from ftrain.runtime.extensions.checks.resize.observer import explain_failure
+    from ftrain.runtime.extensions.resize.check import explain_failure
 
     return explain_failure(error) or ""
 

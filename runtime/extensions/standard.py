@@ -2,7 +2,6 @@
 
 # ruff: noqa: F401
 import ftrain.runtime.extensions.checks.kept_by_name
-import ftrain.runtime.extensions.checks.resize.observer
 import ftrain.runtime.extensions.checks.restart.observer
 import ftrain.runtime.extensions.checks.step_trace
 import ftrain.runtime.extensions.checks.unsaved.check
@@ -19,6 +18,8 @@ import ftrain.runtime.extensions.numerics.verified
 import ftrain.runtime.extensions.own_checkpoints.adoption
 import ftrain.runtime.extensions.pipeline.observer
 import ftrain.runtime.extensions.replicas.choice
+import ftrain.runtime.extensions.resize.check
+import ftrain.runtime.extensions.resize.schedule_end
 import ftrain.runtime.extensions.trackers.observer
 import ftrain.runtime.step.observers.budget
 import ftrain.runtime.step.observers.faults

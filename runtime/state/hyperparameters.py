@@ -67,7 +67,7 @@ class Hyperparameters:
         self.message = ""  # for the user, about the newest restore
         self.overridden = False  # it has taken the script's values
         self.resize: Resize | None = None  # set before a restore on another number of ranks
-        self.resize_notice = ""  # about the values that are scaled with the ranks
+        self.resize_notices: list[str] = []  # for the user, about the newest restore
         self._continuous: list[Schedule] = []
         self._remedy = _OVERRIDE
 
@@ -96,6 +96,7 @@ class Hyperparameters:
         ]
         resize = self.resize
         self.resize = None
+        self.resize_notices = []
         changes = self._stretch(small, old, new, changes, resize, replaced)
         scaled = _scaled_with_ranks(changes, old.get("scaled", {}), resize)
         self.overridden = override
@@ -112,7 +113,8 @@ class Hyperparameters:
         self.in_effect = encode_tree(in_effect)
         edits = [one for one in changes if one[0] not in [path for path, _, _ in scaled]]
         self.message = _message(edits, replaced, small["groups"], override, self._remedy)
-        self.resize_notice = _resize_notice(scaled, override, self._remedy) if resize else ""
+        if resize and (notice := _scaled_notice(scaled, override, self._remedy)):
+            self.resize_notices.append(notice)
         self._continuous = [
             one
             for name, one in self._schedules.items()
@@ -151,6 +153,12 @@ class Hyperparameters:
             )
             result = stretch(schedule, before, after, small["objects"][name], resize)
             schedule.follow(result.curve)
+            if result.fixed_end:
+                self.resize_notices.append(
+                    f"warning: the run has another number of updates at this size, but "
+                    f"{name}.{result.fixed_end} is the same, so the schedule will not end where it "
+                    "did: compute it from the run's length, or set launch.global_accumulation"
+                )
             followed = [("objects", name, *path) for path in result.followed]
             followed += [("functions", name, argument) for argument in result.arguments]
             for change in list(changes):
@@ -289,7 +297,7 @@ def _scaled_with_ranks(
     return [one for one in changes if is_scaled(*one)]
 
 
-def _resize_notice(scaled: list[_Change], override: bool, remedy: str) -> str:
+def _scaled_notice(scaled: list[_Change], override: bool, remedy: str) -> str:
     shown = [one for one in scaled if one[0][0] == "groups"]
     if not shown:
         return ""

@@ -249,8 +249,8 @@ class RunState:
         trains_on = self.training.owner.is_trainer or not self.finished
         if rank == 0 and trains_on and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
-        if rank == 0 and trains_on and self.training.hyperparameters.resize_notice:
-            note(self.training.hyperparameters.resize_notice)
+        for text in self.training.hyperparameters.resize_notices if rank == 0 and trains_on else ():
+            note(text)
         self.unsaved_optimizer = small.get("unsaved_optimizer", "")
         if rank == 0 and self.unsaved_optimizer:
             note(

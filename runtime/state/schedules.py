@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from types import CellType, FunctionType, MethodType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
@@ -182,4 +182,7 @@ def _variables(function: Any) -> dict[str, Any]:
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # it is assigned later
             found[name] = cell.cell_contents
+    for name, value in list(found.items()):  # as in ``args.max_steps``
+        attributes = {} if isinstance(value, ModuleType) else getattr(value, "__dict__", {})
+        found |= {f"{name}.{key}": attributes[key] for key in code.co_names if key in attributes}
     return found

@@ -407,7 +407,8 @@ RESIZE_WARNING = _optional(
 RESIZE_CHECK = _optional(
     "resize_check",
     "a learning rate that jumps or becomes 0 after a resize is not noticed",
-    "Nothing. It reads the learning rates of the first updates on another number of ranks",
+    "After a resize, reads the first updates' learning rates. `OneCycleLR.get_lr` then keeps its "
+    "last rate, instead of raising an error in steps that repeated samples have added",
 )
 BUDGET = _optional(
     "overhead_budget",

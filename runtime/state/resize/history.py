@@ -91,7 +91,7 @@ class SizeHistory:
             resize = Resize(self._ranks / ranks_before, in_launch)
             done = own_step, small.get("updates") or 0
             shifts, stretch = self._shifted(replace(before, shifts=shifts), done, resize)
-            self.resize = Resize(resize.growth, in_launch, stretch)
+            self.resize = Resize(resize.growth, in_launch, stretch, done[1])
             check = Check(
                 step=small["step"],
                 ranks_before=ranks_before,

@@ -23,6 +23,7 @@ class Resize:
     growth: float  # the number of ranks, over the saved one
     in_launch: bool = False
     stretch: float | None = None
+    updates: int = 0  # that the run has had
 
     def explains(self, before: float, after: float, ratio: float) -> bool:
         """Whether a number of steps has been multiplied by ``ratio``, and then rounded."""

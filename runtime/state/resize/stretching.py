@@ -23,11 +23,13 @@ _Numbers = dict[Path, float]
 
 _COUNTS_STEPS = re.compile(r"step|iter|epoch|update|warm|milestone|total_size|^T_(max|0|i|cur)$")
 _NOT_A_COUNT = re.compile(r"(^|_)(lrs?|rate|factor|ratio|mult|gamma|bad_epochs)$|^lr_(init|end)")
+_NAMES_END = re.compile(r"^T_max$|(total|training|max)_(num_)?steps$")
 _POSITIONS = ("last_epoch", "last_batch_iteration")
 _PROGRESS = (*_POSITIONS, "_step_count", "T_cur")  # also where it is back at its initial value
 _ARGUMENTS = "arguments"  # the first part of the path of a number that is in no ``state_dict``
 _TERMS_MAX = 6  # further numbers that may add up to a length
 _PROBES = 50
+_NEAR = 0.15  # of the rate: a warm-up of a fixed length changes the curve a little
 _CONTINUOUS = 0.02  # of the rate, on top of the curve's own change
 
 
@@ -51,6 +53,7 @@ class Stretched:
     followed: set[Path] = field(default_factory=set)  # in the state: settings that are no edits
     arguments: set[str] = field(default_factory=set)  # likewise
     curve: Curve | None = None  # to use instead of the script's functions, which would jump
+    fixed_end: str = ""  # the setting that has stayed, so that the run's end has moved from it
 
 
 def stretch(
@@ -66,15 +69,19 @@ def stretch(
     expected = resize.schedule_ratios(per_process=schedule.per_process)
     position = _position(saved)
     ratios = _ratios(lengths, changed, expected, resize) if changed else []
-    if schedule.functions and len(ratios) > 1:
-        horizon = 1.25 * sum(one for one, _ in lengths.values())
-        ratios.sort(key=lambda ratio: _mismatch(schedule, old.arguments, ratio, horizon))
+    # The old function can't be made again with other attributes of the script's objects.
+    if schedule.functions and len(ratios) > 1 and not any("." in _name(one) for one in changed):
+        steps = _probes(position or 0, sum(one for one, _ in lengths.values()))
+        ratios.sort(key=lambda ratio: _mismatch(schedule, old.arguments, ratio, steps))
     if not ratios:
         # The user has also edited the schedule, or its length is out of sight.
         other = resize.stretch if changed else _hidden_ratio(schedule, saved, expected)
+        result = Stretched(curve=None if changed else schedule.curve)
         if other is not None and other != 1:
             _edit(saved, old.state, {}, other, resize)
-        return Stretched(curve=None if changed else schedule.curve)
+        elif not changed:
+            result.fixed_end = _fixed_end(schedule, lengths, position, resize)
+        return result
     ratio = ratios[0]
     has_fixed_part = any(path not in changed for path in lengths)
     own = {
@@ -183,10 +190,35 @@ def _ratios(
     return sorted((min(ratios, key=error) for ratios in found.values()), key=error)
 
 
-def _mismatch(schedule: Schedule, old: Mapping[str, float], ratio: float, horizon: float) -> float:
+def _fixed_end(
+    schedule: Schedule,
+    lengths: Mapping[Path, tuple[float, float]],
+    position: int | None,
+    resize: Resize,
+) -> str:
+    """The length of a schedule that counts updates, if the run now has more or fewer of them."""
+    if resize.stretch is None or position is None or position < resize.updates / 2:
+        return ""  # unknown, or it counts epochs
+    needed = resize.stretch * (resize.growth if schedule.per_process else 1)
+    for path, (length, _) in lengths.items():
+        is_ahead = _NAMES_END.search(_name(path)) and length > position
+        if is_ahead and not resize.explains(length, length, needed):
+            return _name(path)
+    return ""
+
+
+def _probes(position: int, total: float) -> list[int]:
+    """Steps up to beyond ``total``, and around ``position``, as the numbers may count tokens."""
+    spread = (1.25 * total * probe / _PROBES for probe in range(1, _PROBES + 1))
+    near = ((position + 1) * 2 ** (probe / 4) for probe in range(-8, 16))
+    return list(map(round, (*spread, *near)))
+
+
+def _mismatch(
+    schedule: Schedule, old: Mapping[str, float], ratio: float, steps: list[int]
+) -> float:
     """How much the script's function differs from the old one, if that is stretched."""
     earlier = schedule.factor_of(Curve(dict(old), 1.0))
-    steps = [round(horizon * probe / _PROBES) for probe in range(1, _PROBES + 1)]
     own = schedule.factor_of(None)
     gaps = (_value(earlier, at) - _value(own, round(at * ratio)) for at in steps)
     return round(sum(abs(gap) for gap in gaps if not math.isnan(gap)), 9)
@@ -201,8 +233,7 @@ def _hidden_ratio(schedule: Schedule, saved: Any, expected: list[float]) -> floa
     gaps = {one: abs(_value(function, int(position * one)) - factor) for one in expected}
     gaps = {one: gap for one, gap in gaps.items() if not math.isnan(gap)}
     best = min(gaps, key=gaps.__getitem__, default=1.0)
-    moved = {**saved, "last_epoch": int(position * best)}
-    return best if is_on_curve(schedule, moved) else None
+    return best if gaps and gaps[best] <= _NEAR * factor else None
 
 
 def _jumps(schedule: Schedule, earlier: Curve, continued: Curve, was_at: int, saved: Any) -> bool:

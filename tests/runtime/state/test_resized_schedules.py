@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ import transformers
 from accelerate.scheduler import AcceleratedScheduler
 from torch.optim import lr_scheduler as torchs
 
+import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data.position import open_data
 from ftrain.runtime.state.run_state import RunState
@@ -38,8 +40,14 @@ def closure(optimizer, steps, warmup):
 
 
 def hidden_length(optimizer, steps):
+    args = {"steps": steps}
+    return torchs.LambdaLR(optimizer, lambda step: 1 - step / args["steps"])
+
+
+def late_decay(optimizer, steps):
+    """The rate says nothing about the position before the decay."""
     args = SimpleNamespace(steps=steps)
-    return torchs.LambdaLR(optimizer, lambda step: 1 - step / args.steps)
+    return torchs.LambdaLR(optimizer, lambda step: min(1, 5 * (1 - step / args.steps)))
 
 
 class OwnDecay(torchs.LRScheduler):
@@ -86,6 +94,7 @@ SCHEDULES = {
     "closure": lambda o, n: closure(o, n, share(n)),
     "closure, fixed warm-up": lambda o, n: closure(o, n, WARMUP),
     "hidden length": hidden_length,
+    "length in an attribute": late_decay,
     "own class": lambda o, n: OwnDecay(o, WARMUP, n),
     "wsd": lambda o, n: transformers.get_wsd_schedule(o, share(n), share(n), n),
     "min_lr": of_transformers("cosine_with_min_lr", share, min_lr_rate=0.1),
@@ -257,6 +266,30 @@ def test_a_function_may_multiply_by_the_world_size_itself(prepared):
     assert first.train(3) + start(3).resume(first).train() == pytest.approx(reference)
 
 
+def test_a_function_may_count_tokens():
+    def start(ranks, budget=12 * 10**9):
+        step_tokens = ranks * 10**7
+
+        def make(optimizer):
+            return torchs.LambdaLR(optimizer, lambda step: max(0, 1 - step * step_tokens / budget))
+
+        return Rank(ranks, make, steps=budget // step_tokens)
+
+    first = start(2)
+    first.train(300)
+    assert start(1).resume(first).train() == pytest.approx(start(1).train()[600:])
+
+
+@pytest.mark.parametrize(("updates", "warns"), [(30, True), (30 * 50, False)])
+def test_a_fixed_schedule_in_a_run_that_gets_longer_is_reported(updates, warns):
+    """With 50 updates for each of its steps, the scheduler counts epochs."""
+    first = Rank(2, cosine(100), epoch_steps=50)
+    first.train(30)
+    first.run.updates = updates
+    second = Rank(1, cosine(100), epoch_steps=100).resume(first)
+    assert ("scheduler.T_max is the same, so the schedule" in "".join(second.notes)) == warns
+
+
 def test_deepspeeds_schedule_continues():
     from deepspeed.runtime.lr_schedules import WarmupDecayLR
 
@@ -347,3 +380,24 @@ def test_a_checkpoint_without_a_record_of_its_size_is_continued(prepared):
     del small["size"]
     first.run.describe = lambda fleet: ((), encode_tree(small))
     assert start(1).resume(first, in_launch=False).train() == pytest.approx(reference[30:])
+
+
+@pytest.mark.parametrize("resized", [True, False])
+def test_one_cycle_keeps_its_last_rate_in_steps_that_a_resize_has_added(tmp_path, resized):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    scheduler = torchs.OneCycleLR(optimizer, BASE, total_steps=10)
+    config = [f"launch.run_dir={tmp_path}"]
+    rates = []
+    with (
+        ftrain.Session(
+            model=model, optimizer=optimizer, scheduler=scheduler, total_steps=13, config=config
+        ) as session,
+        nullcontext() if resized else pytest.raises(ValueError, match="Tried to step"),
+    ):
+        session._run.sizes.change(resized=resized)
+        for _ in session.steps():
+            rates.append(optimizer.param_groups[0]["lr"])
+            optimizer.step()
+            scheduler.step()
+    assert (rates[9:] == [min(rates)] * 4) == resized

@@ -17,8 +17,8 @@ from ftrain.recovery.protocol import resize_effect as rules
 from ftrain.runtime.base.patching.catalog import RESIZE_CHECK
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.base.rank_process import launcher
-from ftrain.runtime.extensions.checks.resize import wording
 from ftrain.runtime.extensions.experiment.ownership import Experiment
+from ftrain.runtime.extensions.resize import wording
 from ftrain.runtime.state.resize.history import Check, Update, rates_of
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer

@@ -1,1 +1,0 @@
-"""Compares the first updates after a resize with those before it."""
