@@ -141,8 +141,6 @@ class StepDriver:
     @position.setter
     def position(self, position: WrappedPosition | None) -> None:
         self._position, self._dataset = position, summarize(position and position.data)
-        if position is not None:
-            position.constant_batch = self.accumulation > 0
 
     @property
     def lifecycle(self) -> StepLifecycle:
@@ -399,7 +397,8 @@ class StepDriver:
                 self.lifecycle.warn(f"training has already ended, at {where}")
         else:
             assert self.position is not None
-            if change:
+            summaries = self.saved.get("dataset", {}), self._dataset
+            if change and not self.position.is_split_again(*summaries):
                 NOTES.append(Note(Severity.CHANGED, "the dataset"))
                 self.lifecycle.warn(
                     f"the dataset {change}. Training continues at the saved position, so samples "

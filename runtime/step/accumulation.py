@@ -72,7 +72,7 @@ class StepBatches:
         self.count_was_read = self._suspended = False
         lifecycle.skips.batches_of = lambda _: count
         if isinstance(data := lifecycle.run.data, WrappedPosition):
-            data.multiple, data.constant_batch = count, True
+            data.multiple = count
 
     @property
     def left(self) -> int:

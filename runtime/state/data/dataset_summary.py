@@ -51,6 +51,46 @@ def summarize_datasets(datasets: list[Any]) -> dict[str, Any]:
     return summary
 
 
+def describe_shard(source: Any, *, listed: bool) -> dict[str, Any]:
+    """What a resize needs to locate the samples of ``source``; empty if it has no length.
+
+    ``listed``: the loop iterates it directly.  It is ``telling`` if its entries tell samples apart.
+    """
+    if (length := _size(source)) is None:
+        return {}
+    entries = [entry_digest(source, place) for place in probed_places(length)]
+    telling = len({digest for digest, is_known in entries if is_known}) > 1
+    probes = b"".join(digest for digest, _ in entries)
+    return {"shard": {"length": length, "probes": probes, "telling": telling, "listed": listed}}
+
+
+def entry_digest(dataset: Any, index: int) -> tuple[bytes, bool]:
+    """A digest of what ``dataset`` holds for one sample, and whether that is more than an index."""
+    entries, is_known = _entries(dataset, index, 0)
+    return bytes.fromhex(_Sampler(by_row=True).digest([entries])), is_known
+
+
+def _entries(holder: Any, index: int, depth: int) -> tuple[list[Any], bool]:
+    """The items at ``index`` of the containers in ``holder``; the index if none can be read."""
+    if type(holder) in (list, tuple, range) or isinstance(holder, torch.Tensor | np.ndarray):
+        return [holder[index]], True
+    if _from_hugging_face(holder) and hasattr(holder, "_indices"):
+        return [_row(holder, index)], True
+    if isinstance(holder, Subset) and _size(holder) == _size(holder.indices):
+        return _entries(holder.dataset, int(holder.indices[index]), depth)[0], True
+    found: list[Any] = []
+    size, attributes = _size(holder), getattr(holder, "__dict__", {})
+    for name, value in sorted(attributes.items()) if depth < _DEPTH_MAX else ():
+        columns = list(islice(value.values(), _ENTRIES)) if type(value) is dict else [value]
+        if type(value) is tuple and len(value) != size:  # as in TensorDataset
+            columns = list(value[:_ENTRIES])
+        for column in () if _OF_THE_PROCESS.search(name) else columns:
+            if _holds_samples(column, 1) and _size(column) == size:
+                entries, is_known = _entries(column, index, depth + 1)
+                found += entries if is_known else ()
+    return (found, True) if found else ([index], False)
+
+
 def describe_sources(datasets: list[Any]) -> dict[str, str]:
     """A digest of each attribute that may decide what the samples are, such as a seed, a path or a
     data frame.  It tells datasets apart that compute or read their samples, and streams."""
@@ -95,7 +135,7 @@ def _size(dataset: Any) -> int | None:
         return None
 
 
-def _places(length: int) -> list[int]:
+def probed_places(length: int) -> list[int]:
     """Evenly spread indices, with the first and the last."""
     return sorted({(length - 1) * n // (_ENTRIES - 1) for n in range(_ENTRIES)}) if length else []
 
@@ -147,7 +187,7 @@ class _Sampler:
         self._arrays_left -= 1
         shape = tuple(array.shape)
         yield repr(shape).encode()
-        if self._arrays_left >= 0 and (places := _places(int(np.prod(shape)))):
+        if self._arrays_left >= 0 and (places := probed_places(int(np.prod(shape)))):
             index = tuple(one.tolist() for one in np.unravel_index(places, shape)) if shape else ()
             yield repr(array[index].tolist()).encode()
 
@@ -168,9 +208,9 @@ class _SourceSampler(_Sampler):
         elif isinstance(value, Mapping):
             value = list(islice(value.values(), _ENTRIES))
         elif isinstance(value, np.ndarray) and value.dtype.kind in "OU":
-            value = [value.flat[index] for index in _places(value.size)]
+            value = [value.flat[index] for index in probed_places(value.size)]
         elif type(value).__module__.partition(".")[0] == "pandas" and hasattr(value, "iloc"):
-            value = value.iloc[_places(len(value))].to_numpy().tolist()
+            value = value.iloc[probed_places(len(value))].to_numpy().tolist()
         elif isinstance(value, Dataset):  # one of several, as in ConcatDataset
             value = [one for _, one in islice(_sources(value, "", depth), _ENTRIES)]
         yield from super().values(value, depth)
@@ -192,23 +232,24 @@ class _SourceSampler(_Sampler):
 
 def _rows(dataset: Any) -> list[Any]:
     """A few rows of a Hugging Face dataset, without its format or transform."""
-    table, indices = dataset._data, dataset._indices
-    if indices is None:
-        rows = _places(len(table))
-    else:
-        rows = [indices.column(0)[row].as_py() for row in _places(len(indices))]
-    return [table.slice(row, 1).to_pylist() for row in rows]
+    rows = dataset._data if dataset._indices is None else dataset._indices
+    return [_row(dataset, index) for index in probed_places(len(rows))]
+
+
+def _row(dataset: Any, index: int) -> Any:
+    row = index if dataset._indices is None else dataset._indices.column(0)[index].as_py()
+    return dataset._data.slice(row, 1).to_pylist()
 
 
 def _items(value: Any, is_dataset: bool) -> list[Any]:
     """What is looked at inside ``value``."""
     if type(value) in (list, tuple):
-        return [len(value), *(value[index] for index in _places(len(value)))]
+        return [len(value), *(value[index] for index in probed_places(len(value)))]
     if type(value) is dict:
         return list(islice(value.values(), _ENTRIES))
     if _from_hugging_face(value):
         if hasattr(type(value), "to_pylist"):  # an Arrow table
-            return [value.slice(row, 1).to_pylist() for row in _places(len(value))[::5]]
+            return [value.slice(row, 1).to_pylist() for row in probed_places(len(value))[::5]]
         return [getattr(value, name, None) for name in ("_indices", "_data")]
     if (is_dataset or isinstance(value, Dataset)) and (size := _size(value)) is not None:
         attributes: Mapping[str, Any] = getattr(value, "__dict__", {})

@@ -7,9 +7,10 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.state.data.dataset_summary import has_subset, summarize
+from ftrain.runtime.state.data.dataset_summary import describe_shard, has_subset, summarize
 from ftrain.runtime.state.data.parts import DataParts
 from ftrain.runtime.state.data.position import DataPosition
+from ftrain.runtime.state.data.resize import RESIZE, examine
 
 
 class DatasetWatch:
@@ -22,6 +23,8 @@ class DatasetWatch:
     def __init__(self, position: DataPosition, objects: Mapping[str, Any], stage: int) -> None:
         self._position, self._stage = position, stage
         self._summary = summarize(position.data)
+        if (source := position.shard_source) is not None:
+            self._summary |= describe_shard(source, listed=source is position.data)
         self._seed = position.seed
         parts = DataParts(position.data).parts.values() if stage else ()
         self._parts = [one for one in objects.values() if any(one is part for part in parts)]
@@ -42,10 +45,13 @@ class DatasetWatch:
             note(f"data stage {self._stage}: the data starts anew at step {small['step']}")
             return False
         self._stage = stage
+        state, change = small["data"], None
+        if RESIZE in small:
+            state, change = examine(small[RESIZE], position, small, self._summary)
         if saved is None:  # stored by a release that did not seed the set-up
             risky = small["data"]["seed"] != self._seed and has_subset(position.data)
             change = "may have been split differently, because the script sets no seed" * risky
-        else:
+        elif change is None:
             change = difference(saved, self._summary)
         if change:
             note(
@@ -54,7 +60,7 @@ class DatasetWatch:
                 f"checkpoint.data_stage={stage + 1}. If the data should be the same, seed whatever "
                 "splits or shuffles it"
             )
-        position.load(small["data"])
+        position.load(state)
         return True
 
     def follow_peer(self, small: Mapping[str, Any]) -> None:

@@ -88,6 +88,21 @@ class DataParts:
         """Neither save nor load the ``state_dict`` of any DataLoader."""
         self._find_states({k for k, one in self.parts.items() if isinstance(one, DataLoader)})
 
+    def own_states(self) -> list[str]:
+        """The parts with a ``state_dict``, apart from loaders that only pass on their parts'."""
+        return [name for name, one in self.stateful.items() if not from_torchdata(one.state_dict)]
+
+    def can_reread(self) -> bool:
+        """Whether each new iterator begins at the epoch's start, as far as the parts show."""
+        for name, part in self.parts.items():
+            library = self.libraries.get(name)
+            if library is not None and hasattr(part, "state_dict") and not library.rereads:
+                return False
+            held = () if isinstance(part, DataLoader) else _vars(part).values()
+            if any(isinstance(one, Iterator) for one in (part, *held)):
+                return False
+        return not self.own_states()
+
     def set_epoch(self, epoch: int, *, libraries: bool = True) -> None:
         """Call every ``set_epoch``, innermost first: what a wrapper passes on takes precedence."""
         # A library's own loader counts the epochs of its dataset, and LitData's begins with 1.
@@ -148,6 +163,12 @@ class DataParts:
         """The loop has drawn a batch."""
         for library in self._saved_libraries.values():
             library.after_draw()
+
+    def use_stand_in(self, part: Any, stand_in: Any) -> None:
+        """Save and load the cursor of ``stand_in`` for a library's ``part``; None: its own."""
+        for library in self.libraries.values():
+            if library.part is part:
+                library.stand_in = stand_in
 
     def seed_libraries(self, seed: int, epoch: int) -> None:
         """Seed what the libraries would seed from the clock."""

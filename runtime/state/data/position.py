@@ -11,10 +11,11 @@ import inspect
 import math
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -27,14 +28,18 @@ from torch.utils.data import (
 )
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.state.data.libraries.huggingface_split import Rest, split_stream
 from ftrain.runtime.state.data.notices import (
     kept_in_workers_notice,
     library_notice,
     mismatch_remedy,
+    repeat_notice,
 )
 from ftrain.runtime.state.data.parts import DataParts, has_state
+from ftrain.runtime.state.data.remainder import Remainder
 from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator, digest
 from ftrain.runtime.state.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
+from ftrain.runtime.state.data.stream_turns import Reader
 from ftrain.runtime.state.data.turns import Turn, Turns
 from ftrain.runtime.state.data.workers import Workers, has_worker_processes, replaced
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
@@ -64,6 +69,7 @@ class DataPosition:
     """
 
     _uses_root_state = True
+    multiple = 1  # a resharded epoch continues at a multiple of this many batches
 
     def __init__(
         self,
@@ -106,6 +112,12 @@ class DataPosition:
         self._group = 0  # the replica group
         self._length = -1, 0  # an epoch, and its _known_length()
         self._told_of_workers = False
+        # For data that the script splits by rank, and what is read in its place after a resize.
+        self.split = split_stream(data, world_size)
+        self._split_record = self.split and self.split.fresh
+        self._rest: Rest | None = None
+        self._remainder: Remainder | None = None
+        self._replays_previous = False
         self.may_start_at_end = False  # the script has loaded a cursor, maybe of a finished epoch
         self.idle = False  # this replica group skips the current step, which others train
         if not rank and (notice := library_notice(self._parts)):
@@ -121,6 +133,8 @@ class DataPosition:
             "dealt": {**self._stretch.record(), "consumed": self._consumed()},
             "previous": self._previous,
             "ran_out": self._ran_out,
+            "split": self._split_record,
+            "remainder": self._remainder and self._remainder.record(self._drawn()),
         }
 
     def _progress(self) -> dict[str, Any]:
@@ -159,11 +173,106 @@ class DataPosition:
             with self._parts.keeping_random():  # the length of the data may depend on these
                 self._set_epoch()
                 self._parts.set_states(saved.get("states", {}))
+        self._end_split()
         # A state without it does not tell its layout, which is taken to be today's.
         if dealt is None or self.index == 0 or self.data is None:
             self._stretch = self._fresh()
         else:
-            self._stretch = self._resume(Stretch.of(dealt), dealt["consumed"])
+            before, consumed = Stretch.of(dealt), dealt["consumed"]
+            split = self._resume_split(state, before, consumed)
+            self._stretch = split or self._resume(before, consumed)
+
+    def _resume_split(
+        self, state: dict[str, Any], before: Stretch, consumed: int
+    ) -> Stretch | None:
+        """The stretch of data that the script splits by rank, if its used samples are known."""
+        now, remainder = self._fresh(), state.get("remainder")
+        if remainder and remainder["place"] == self._place and self.has_local_order(now):
+            if len(range(*remainder["shard"])) != len(self.shard_source):
+                return None
+            self._remainder = Remainder(remainder)
+            start = self._remainder.start * now.world
+            return replace(now, since=self.index, start=start, order=None)
+        same = before.same_layout(now)
+        if self.split is None or not self.split.continues(state.get("split")):
+            if not same or before.since:  # the epoch no longer reads what its record would say
+                self._split_record = None
+            return None
+        record = self.split.resumed(state["split"], self.index, anew=not same)
+        self._split_record, self._rest = record, self.split.rest(record)
+        if self._rest is None:
+            return before
+        if not self.split.loader.num_workers:
+            self._parts.use_stand_in(self.split.loader.dataset, self._rest)
+        if record["layouts"] == state["split"]["layouts"]:
+            return before
+        return before.after(now, self.index, consumed, now.world * now.batch * self.multiple)
+
+    def _end_split(self) -> None:
+        if self.split is not None and self._rest is not None:
+            self._parts.use_stand_in(self.split.loader.dataset, None)
+            self._drop_workers()
+        self._split_record = self.split and self.split.fresh
+        self._rest = self._remainder = None
+
+    @contextmanager
+    def _reading_rest(self) -> Iterator[None]:
+        """An iterator that the loader creates in the block reads the rest of a split stream."""
+        if self.split is None or self._rest is None:
+            yield
+        else:
+            with replaced(self.split.loader, dataset=self._rest):
+                yield
+
+    def _drop_workers(self) -> None:
+        for workers in self._workers.values():
+            workers.drop()
+
+    # ---- for examining a resize
+
+    @property
+    def shard_source(self) -> Any:
+        """The dataset or list that the script may have split by rank; None if there is none."""
+        return self.data if type(self.data) in (list, tuple) else None
+
+    def has_local_order(self, layout: Stretch) -> bool:
+        """Whether an epoch is a known order of :attr:`shard_source`."""
+        return self.shard_source is not None
+
+    def can_reread(self, layout: Stretch) -> bool:
+        """Whether the order is unknown, and each new iterator begins at the epoch's start."""
+        return type(self.data) not in (list, tuple, range) and self._parts.can_reread()
+
+    @property
+    def omitted_by_cursors(self) -> str:
+        """Why a streaming library's cursors are not exact; "" if they are."""
+        return self._parts.reason("inexact")
+
+    @contextmanager
+    def rehearsing(self, state: Mapping[str, Any]) -> Iterator[Stretch]:
+        """Yields today's layout at the start of the epoch of ``state``, and undoes the block."""
+        parts, epoch = self._parts, self.epoch
+        before = parts.save(loaders=False)
+        self.epoch = state["epoch"]
+        try:
+            self._set_epoch()
+            yield self._fresh()
+        finally:
+            self.epoch = epoch
+            parts.restore(before)
+
+    def reader(self, before: Stretch) -> Reader:
+        """How to read this rank's epoch, to compare it with batches drawn under ``before``."""
+        data = self.data
+        if not isinstance(data, DataLoader):
+            return Reader(type(data).__name__, partial(iter, data))
+        name, batch = type(data.dataset).__name__, _batch_size(data)
+        counted = self._fresh().batch  # 1 if the position counts batches
+        items = None if data.num_workers else partial(iter, data.dataset)
+        if data.batch_size is None:
+            return Reader(name, items, collate=lambda found: data.collate_fn(found[0]))
+        size = before.batch * batch // counted
+        return Reader(name, items, size, data.collate_fn, size == batch, samples=batch // counted)
 
     def adopt(self, batches: int) -> str:
         """Continue after ``batches`` drawn without a Session; returns a notice's ending."""
@@ -212,8 +321,7 @@ class DataPosition:
         """Before a :meth:`load` that goes back: end the workers, which a new process has not."""
         self._iterator = self._recorded = None
         self._epoch_set = same_epoch
-        for workers in self._workers.values():
-            workers.drop()
+        self._drop_workers()
 
     def _adopt(self, saved: dict[str, Any]) -> None:
         """The state may be another rank's: drop what would make both draw the same batches."""
@@ -313,7 +421,8 @@ class DataPosition:
     @property
     def offset(self) -> int:
         """Batches of this epoch that are done.  Unlike ``index``, it follows a resharding."""
-        return self._consumed() // (self._stretch.world * self._stretch.batch)
+        stretch = self._stretch
+        return (self._consumed() - stretch.start * stretch.wraps) // (stretch.world * stretch.batch)
 
     def surely_has(self, batches: int) -> bool:
         """Whether this epoch is known to have that many more batches."""
@@ -399,7 +508,8 @@ class DataPosition:
         self._iterator = self._recorded = self._began = self._saved = None
         self._announced = self._exhausted = self._old_epoch = self._old_stateful = False
         self._epoch_set = False
-        self._stretch = replace(self._stretch, since=0, start=0, again=())
+        self._stretch = replace(self._stretch, since=0, start=0, again=(), wraps=False)
+        self._end_split()
 
     def _announce(self) -> None:
         if not self._announced:
@@ -417,7 +527,9 @@ class DataPosition:
         if self._previous_pending and previous is not None:
             position, random = (self.epoch, self.index), random_state()
             kept = self._parts.kept.save()
+            self._replays_previous = True
             self.load(previous)
+            self._replays_previous = False
             with self._starting_workers():
                 self._open()
                 if ran_out and self._parts.stateful:
@@ -503,6 +615,8 @@ class DataPosition:
     def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
         stretch, data = self._stretch, self.data
         skip = stretch.start // (stretch.world * stretch.batch)
+        if self._remainder is not None:
+            return map(data.__getitem__, self._remainder.samples(self._drawn()))
         if type(data) in (list, tuple, range):
             return skipped(iter(data), skip + self.index - stretch.since)
         # One batch says nothing about the other workers before each has delivered one.
@@ -511,8 +625,44 @@ class DataPosition:
             # Unless the dataset's iterator has state, the loader would load every batch as well.
             stateless = inspect.isgeneratorfunction(getattr(data.dataset, "__iter__", None))
             cheap = math.inf if stateless else RELOADED_MAX
-        recorded = RecordedIterator(lambda: skipped(iter(data), skip), self._parts, cheap=cheap)
+        # A cursor would be loaded before the skipped batches, instead of after them.
+        shortcuts = self._rest is not None or not skip or bool(self._parts.own_states())
+        recorded = RecordedIterator(self._source, self._parts, cheap=cheap, shortcuts=shortcuts)
         return self._replay(recorded, saved)
+
+    def _source(self) -> Iterator[Any]:
+        """The batches of the stretch."""
+        stretch = self._stretch
+        if self._rest is not None:
+            self._drop_workers()  # persistent ones have the script's stream
+            with self._reading_rest():
+                rest: Iterator[Any] = iter(self.data)
+            return rest
+        if stretch.wraps:
+            return self._wrapping(partial(iter, self.data), self._workers.values())
+        return skipped(iter(self.data), stretch.start // (stretch.world * stretch.batch))
+
+    def _wrapping(
+        self, source: Callable[[], Iterator[Any]], workers: Iterable[Workers] = ()
+    ) -> Iterator[Any]:
+        """The epoch from the stretch's start on, and then what lies before that."""
+        parts, stretch = self._parts, self._stretch
+        skip = stretch.start // (stretch.world * stretch.batch)
+        start = parts.save(loaders=False)
+        start.pop("kept", None)  # the script decides on these
+        yield from skipped(source(), skip)
+        random, attributes = random_state(), parts.attributes()
+        parts.restore(start)  # for the same order
+        with ExitStack() as stack:
+            for one in workers:
+                one.drop()
+                stack.enter_context(one.starting(self.epoch, one.base_seed))
+            beginning = islice(source(), skip)
+            first = list(islice(beginning, 1))
+        set_random_state(random)
+        yield from first
+        yield from beginning
+        parts.set_attributes(attributes)
 
     def _replay(self, recorded: RecordedIterator, saved: dict[str, Any]) -> RecordedIterator:
         """Start ``recorded``, and bring it to the position."""
@@ -542,8 +692,16 @@ class DataPosition:
         now = self._fresh()
         if before.same_layout(now):
             return before
-        self._warn(f"what an iterable yields can't be resharded, and {before.told_from(now)}")
-        return before.after(now, self.index, consumed, now.world * now.batch)
+        resumed = before.after(now, self.index, consumed, now.world * now.batch)
+        if before.world != now.world or self._workers:
+            self._warn(f"what an iterable yields can't be resharded, and {before.told_from(now)}")
+        else:
+            self._warn_of_repeats(consumed - resumed.start, before.told_from(now))
+        return replace(resumed, wraps=before.wraps)
+
+    def _drawn(self) -> int:
+        """Samples that this rank has drawn in the stretch, if all batches were whole."""
+        return (self.index - self._stretch.since) * self._stretch.batch
 
     def _consumed(self) -> int:
         stretch = self._stretch
@@ -551,11 +709,15 @@ class DataPosition:
 
     def _warn(self, why: str) -> None:
         """Warn on rank 0 that samples may be repeated or left out."""
-        if self._rank == 0:
-            warnings.warn(
-                f"samples of this epoch may be drawn again or be left out: {why}",
-                stacklevel=6,  # where Session is made
-            )
+        self._notify(f"samples of this epoch may be drawn again or be left out: {why}")
+
+    def _warn_of_repeats(self, samples: int, layouts: str) -> None:
+        if samples:
+            self._notify(repeat_notice(samples, f"it continues at a whole step, because {layouts}"))
+
+    def _notify(self, text: str) -> None:
+        if self._rank == 0 and not self._replays_previous:  # that epoch is over
+            warnings.warn(text, stacklevel=7)  # where Session is made
 
 
 class IteratorPosition(DataPosition):
@@ -626,6 +788,31 @@ class LoaderPosition(DataPosition):
         if len(seeds) == len(self._user_seeds) and state.get("place") == self._place:
             self._user_seeds = seeds
         super().load(state)
+
+    @property
+    def shard_source(self) -> Any:
+        """See :attr:`DataPosition.shard_source`."""
+        source = self._sampler.source
+        return source.indices if isinstance(source, SubsetRandomSampler) else self.loader.dataset
+
+    def has_local_order(self, layout: Stretch) -> bool:
+        """See :meth:`DataPosition.has_local_order`."""
+        order = layout.order
+        return (
+            order is not None and layout.world == 1 and order.length == _length(self.shard_source)
+        )
+
+    def can_reread(self, layout: Stretch) -> bool:
+        """See :meth:`DataPosition.can_reread`."""
+        return layout.order is None and self._parts.can_reread()
+
+    def reader(self, before: Stretch) -> Reader:
+        """See :meth:`DataPosition.reader`."""
+        sampler, source = self._sampler, self._sampler.source
+        if source is None:
+            return Reader(type(sampler.inner).__name__, partial(iter, sampler.inner))
+        name, same = type(source).__name__, before.batch == sampler.batch_size
+        return Reader(name, partial(iter, source), before.batch, sampler.entry, same, True)
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
         """See :meth:`DataPosition.join_group`."""
@@ -738,6 +925,7 @@ class LoaderPosition(DataPosition):
         if seat == self._seat or self._turns or not self.dealt or self._old_stateful:
             return
         consumed, self._seat = self._consumed(), seat
+        self._remainder = None
         self._world_size, self._rank, _ = seat
         self._sampler.reseat(*seat, by_sample=by_sample)
         if self.index:
@@ -781,8 +969,12 @@ class LoaderPosition(DataPosition):
         def entries() -> Iterator[Any]:
             if self._turns is not None:
                 return map(sampler.entry, self._turns.batches())
+            if self._remainder is not None:
+                return sampler.batched(self._remainder.samples(self._drawn()))
             if stretch.order is None:
                 source = partial(sampler.remaining, stretch, stretch.since)
+                if stretch.wraps:
+                    source = partial(self._wrapping, partial(iter, sampler.inner))
                 recorded = RecordedIterator(source, self._parts, ahead=ahead, cheap=math.inf)
                 return self._replay(recorded, saved)
             if self.index or self._seat is not None:
@@ -899,7 +1091,8 @@ class StatefulPosition(DataPosition):
 
     def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
         last = (saved.get("recorded") or {}).get("last")
-        if not last or not last["after"] or saved["place"] == self._place:
+        resharded = self._stretch.since > 0  # then it needs no other rank's state
+        if not last or not last["after"] or saved["place"] == self._place or resharded:
             return super()._start(saved)
         self._parts.set_states(last["after"])  # other ranks: no batch can be reproduced
         self._recorded = RecordedIterator(partial(iter, self.data), self._parts)
@@ -911,9 +1104,11 @@ class StatefulPosition(DataPosition):
 
     def _resume(self, before: Stretch, consumed: int) -> Stretch:
         now = self._fresh()
-        if not before.same_layout(now):
-            name = type(self.data).__name__
-            self._warn(f"{name} keeps one rank's state, and {before.told_from(now)}")
+        if before.same_layout(now):
+            return before
+        self._warn(
+            f"{type(self.data).__name__} keeps one rank's state, and {before.told_from(now)}"
+        )
         return now
 
 

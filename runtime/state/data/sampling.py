@@ -89,6 +89,7 @@ class Stretch:
     again: tuple[int, ...] = ()  # places of the order before that of which nothing came
     order: Order | None = None  # None: not known here, it is a sampler's own affair
     round: int = 0  # batches that the ranks take together, in as many passes as it needs; 0: world
+    wraps: bool = False  # what lies before ``start`` is drawn too, at the end
 
     @property
     def quota(self) -> int:
@@ -125,6 +126,7 @@ class Stretch:
             "start": self.start,
             "again": list(self.again),
             "round": self.round,
+            "wraps": self.wraps,
             "order": order and {"length": order.length, "shuffle": order.shuffle},
         }
 
@@ -139,6 +141,7 @@ class Stretch:
             start=record["start"],
             again=tuple(record.get("again", ())),
             round=record.get("round", 0),
+            wraps=record.get("wraps", False),
             order=None if order is None else Order(order["length"], order["shuffle"]),
         )
 
@@ -249,6 +252,11 @@ class ResumableSampler:
         """Whether samples that fill no batch on all ranks are left out."""
         return any(one is not None and one.drop_last for one in (self._seat, self._batcher))
 
+    @property
+    def source(self) -> Any:
+        """The sampler of single samples; None if only batches can be drawn."""
+        return self._source if self._splittable else None
+
     def entry(self, samples: list[int]) -> Any:
         """What the loader's sampler would yield for one batch."""
         return samples if self._batcher is not None else samples[0]
@@ -356,9 +364,13 @@ class ResumableSampler:
         else:
             skip += stretch.start // (stretch.world * stretch.batch)
             return skipped(iter(self.inner), skip)
+        return skipped(self.batched(samples), skip)
+
+    def batched(self, samples: Iterable[Any]) -> Iterator[Any]:
+        """What the loader's sampler would yield for ``samples``."""
         if self._batcher is not None:
             samples = BatchSampler(samples, self._batcher.batch_size, self._batcher.drop_last)
-        return skipped(iter(samples), skip)
+        return iter(samples)
 
     def _rewind(self, order: Order) -> bool:
         """Have the user's sampler repeat ``order``, if that came from its own generator: the

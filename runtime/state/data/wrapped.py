@@ -10,16 +10,18 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice, repeat
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from ftrain.runtime.state.data.libraries.huggingface_split import split_stream
 from ftrain.runtime.state.data.parts import DataParts, Encoded, has_state
 from ftrain.runtime.state.data.position import DataPosition, follows_its_sampler
 from ftrain.runtime.state.data.replay import RecordedIterator
 from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
+from ftrain.runtime.state.data.shard_split import is_split_again
 from ftrain.runtime.state.data.workers import Workers, replaced
 from ftrain.runtime.state.random_state import mix
 
@@ -28,9 +30,8 @@ _ONE_ORDER = (
     {"DistributedSampler"},
     {"BatchSamplerShard", "SeedableRandomSampler"},  # Accelerate's
     {"BatchSamplerShard", "SequentialSampler"},
-    {"SeedableRandomSampler"},  # the same with one rank
-    {"SequentialSampler"},
 )
+_ONE_RANKS_ORDER = ({"SeedableRandomSampler"}, {"SequentialSampler"})  # the same with one rank
 
 
 class WrappedPosition(DataPosition):
@@ -46,8 +47,9 @@ class WrappedPosition(DataPosition):
         self.sets_epoch = True  # False: the framework calls set_epoch
         self.prefetches = False  # then the data's own cursor is ahead of the position
         self.collective = False  # all ranks must then replay in the same way
-        self.multiple = 1  # a resharded epoch continues at a multiple of this many batches
-        self.constant_batch = False  # that many are the same samples at every world size
+        self.split = split_stream(loader, world_size)
+        self._split_record = self.split and self.split.fresh
+        self._saved_world = world_size
         self._batch_size = batch_size
         self._loader = loader if follows_its_sampler(loader) and not has_state(loader) else None
         self._sampler: ResumableSampler | None = None
@@ -76,6 +78,7 @@ class WrappedPosition(DataPosition):
     def state(self) -> dict[str, Any]:
         """See :meth:`DataPosition.state`."""
         state = super().state()
+        state["drawing"] = self._drawing
         if self._saved is None and self._began is not None:
             state["first_draw"] = self._at_first_draw
             if self._at_first_draw is None:
@@ -89,6 +92,7 @@ class WrappedPosition(DataPosition):
         for workers in self._workers.values():
             if workers.running:  # a replay has to start them as the recorded epoch did
                 workers.loader._iterator = None
+        self._saved_world = state.get("dealt", {}).get("world", self._world_size)
         super().load(state)
         saved = self._saved
         if saved and saved.get("recorded") and saved["place"] != self._place:
@@ -128,10 +132,12 @@ class WrappedPosition(DataPosition):
 
     def _resharded_at(self) -> int:
         stretch = self._stretch
-        return stretch.start // (stretch.world * stretch.batch)
+        return stretch.start // (stretch.world * stretch.batch) if self._rest is None else 0
 
     def _iterate(self) -> Iterator[Any]:
         entries = partial(self._entries, self._resharded_at(), self._gap)
+        if self._rest is not None:
+            self._drop_workers()  # persistent ones have the script's stream
         with self._intercepting(entries):
             iterator = iter(self.data)
         return self._batches(iterator, entries, self._gap)
@@ -161,7 +167,8 @@ class WrappedPosition(DataPosition):
         """An iterator that the loader creates in the block gets its indices from ``entries``."""
         loader, sampler = self._loader, self._sampler
         if loader is None or sampler is None:
-            yield
+            with self._reading_rest():
+                yield
             return
 
         def get_iterator() -> Any:  # no longer than this: the framework reads the sampler too
@@ -193,10 +200,43 @@ class WrappedPosition(DataPosition):
         now = self._fresh()
         if before.same_layout(now):
             return before
+        own = self._drawing
+        then = (self._saved or {}).get("drawing", own)
+        samples = 1  # for each one that is counted
+        if own["stream_batch"] and own["stream_batch"] == then["stream_batch"]:
+            # A framework may not tell a stream's batch size, so whole batches are counted.
+            consumed, samples = (
+                consumed // before.batch * now.batch,
+                own["stream_batch"] / now.batch,
+            )
         step = now.world * now.batch * self.multiple
-        if consumed % step or not (self.constant_batch and _has_one_order(self._loader)):
-            self._warn(f"it continues at the nearest whole step, because {before.told_from(now)}")
+        if own == then and own["in_turn"]:
+            self._warn_of_repeats(round(consumed % step * samples), before.told_from(now))
+        else:
+            self._warn(
+                f"ftrain can't tell how the data is split by rank, so up to "
+                f"{round(consumed * samples)} are affected. It continues at the nearest whole "
+                f"step, because {before.told_from(now)}"
+            )
         return before.after(now, self.index, consumed, step)
+
+    @cached_property
+    def _drawing(self) -> dict[str, Any]:
+        """Whether the ranks take turns in an order that does not depend on them, and the batch
+        size of a stream."""
+        loaders = [one for one in self._parts.parts.values() if isinstance(one, DataLoader)]
+        if not loaders or not isinstance(dataset := loaders[0].dataset, IterableDataset):
+            return {"in_turn": _has_one_order(self._loader, self._world_size), "stream_batch": 0}
+        # Accelerate reads a stream on rank 0, or has each rank keep its batches of the whole.
+        shared = self._world_size == 1 or type(dataset).__name__ == "IterableDatasetShard"
+        in_turn = self.collective or (shared and not self._workers)
+        splits = any(getattr(one, "split_batches", False) for one in (self.data, dataset))
+        return {"in_turn": in_turn and not splits, "stream_batch": loaders[0].batch_size or 1}
+
+    def is_split_again(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+        """Whether two summaries of the dataset differ because the script splits it by rank."""
+        before, after = saved.get("samples", 0), now.get("samples", 0)
+        return is_split_again(before, self._saved_world, after, self._world_size)
 
 
 class _Replay(RecordedIterator):
@@ -247,12 +287,12 @@ def samplers_of(loader: Any) -> list[Any]:
     return found
 
 
-def _has_one_order(loader: Any) -> bool:
+def _has_one_order(loader: Any, world_size: int) -> bool:
     """Whether the ranks take turns in an order of the samples that does not depend on them."""
     if loader is None:
         return False
     kinds = {type(one).__name__ for one in samplers_of(loader)} - {"BatchSampler"}
-    return kinds in _ONE_ORDER
+    return kinds in _ONE_ORDER or (world_size == 1 and kinds in _ONE_RANKS_ORDER)
 
 
 def _kept(entries: Iterable[Any], start: int, gap: int, seed: int | None) -> Iterator[Any]:

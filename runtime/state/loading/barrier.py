@@ -14,6 +14,8 @@ from datetime import timedelta
 from enum import Enum, auto
 from typing import Any
 
+from ftrain.comms.errors import RestoreError
+
 _REPORTS = 8  # of one rank's progress within the timeout, at most
 _TIMEOUT_S_MAX = 7 * 24 * 3600.0  # a store's timeout overflows after 24 days
 
@@ -49,16 +51,36 @@ class RestoreBarrier:
         self._store, self._ranks, self._waiting = store, ranks, waiting
         self._timeout_s = min(timeout_s, _TIMEOUT_S_MAX)
         self._reported_s = time.monotonic()
+        self._exchanges = 0
 
     def wait(self, point: Point) -> None:
         """Return when all ranks have reached ``point``, or there is no use in waiting."""
+        if self._store is not None:
+            self._wait(point.name)
+
+    def exchange(self, value: bytes) -> list[bytes]:
+        """The ``value`` of each rank, in any order.  Raises RestoreError if a rank is missing."""
         if self._store is None:
-            return
+            return [value]
+        self._exchanges += 1
+        name = f"exchange{self._exchanges}"
+        keys = [self._key(f"{name}/{number}") for number in range(self._ranks)]
+        with suppress(RuntimeError):
+            self._store.set(keys[self._store.add(self._key(f"{name}/next"), 1) - 1], value)
+            self._wait(name)
+            if self._store.check(keys):
+                return [bytes(self._store.get(key)) for key in keys]
+        raise RestoreError(
+            "the ranks could not compare their data after the resize, because one of them has "
+            "failed or is stuck: see the other ranks' logs"
+        )
+
+    def _wait(self, name: str) -> None:
         with self._waiting(), suppress(RuntimeError):
-            if self._store.add(self._key(f"{point.name}/count"), 1) == self._ranks:
-                self.release(point)
+            if self._store.add(self._key(f"{name}/count"), 1) == self._ranks:
+                self._store.set(self._key(name), "1")
             reports = 0
-            while not self._is_released(point):
+            while not self._is_released(name):
                 before, reports = reports, self._store.add(self._key("progress"), 0)
                 if reports == before:
                     self.release(*Point)
@@ -96,9 +118,9 @@ class RestoreBarrier:
             with suppress(RuntimeError):
                 self._store.add(self._key("progress"), 1)
 
-    def _is_released(self, point: Point) -> bool:
+    def _is_released(self, name: str) -> bool:
         try:
-            self._store.wait([self._key(point.name)], timedelta(seconds=self._timeout_s))
+            self._store.wait([self._key(name)], timedelta(seconds=self._timeout_s))
         except RuntimeError:
             return False
         return True

@@ -33,6 +33,7 @@ from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share
+from ftrain.runtime.state.data.resize import RESIZE, Resize, may_be_split
 from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.imported import IMPORTED, take_model
 from ftrain.runtime.state.loading.barrier import Point
@@ -508,7 +509,23 @@ def restore(
     )
     restoration.progress.barrier.wait(Point.FILLED)
     state.finish_load()
+    if resized and restoration.progress.barrier.connects(state.world_size):
+        small[RESIZE] = _resize(restoration, small, rank, state.world_size)
     return small
+
+
+def _resize(restoration: Restoration, small: dict[str, Any], rank: int, world_size: int) -> Resize:
+    """What the data position needs after a resize.  The ranks share the reading of old states."""
+    own, progress = restoration.own, restoration.progress
+    saved: list[dict[str, Any] | None] = []
+    for old in range(rank, restoration.world_size, world_size) if may_be_split(small) else ():
+        try:
+            other = small if small["world"][0] == old else restoration.small(old)
+            saved.append({key: other[key] for key in ("data", "dataset", "world") if key in other})
+        except (CorruptionError, RestoreError, StateError):  # the restore itself does not need it
+            saved.append(None)
+    restoration.own = own
+    return Resize(rank, world_size, saved, progress.barrier.exchange, partial(progress.advance, 1))
 
 
 def _is_lost(tensor: StateTensor, lost: str) -> bool:

@@ -15,6 +15,8 @@ class LibraryState:
 
     has_cursor = False  # whether state() follows the iteration; otherwise the epoch is replayed
     collective = False  # each new iterator waits for one on every other rank of the node
+    rereads = False  # it has a state_dict, but a plain iterator still begins at the epoch's start
+    stand_in: Any = None  # what the loader reads in its place, for the rest of a resized epoch
     # For warnings; each is a reason with its remedy.
     slow = ""  # why a restart replays the epoch
     inexact = ""  # why no cursor around this object is exact

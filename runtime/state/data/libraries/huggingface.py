@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from ftrain.runtime.state.data.libraries.base import LibraryState, defined_in
@@ -16,11 +17,14 @@ def recognize(part: Any) -> LibraryState | None:
 class _Stream(LibraryState):
     """A stream, whose new iterators all begin from the last loaded state if its epoch matches."""
 
+    rereads = True
+
     def __init__(self, part: Any) -> None:
         super().__init__(part)
         self._scripts_state = part._starting_state_dict
         self._iteration = part._state_dict  # each iterator replaces this object when it begins
-        self.has_cursor = not _has_shuffle_buffer(part._ex_iterable)
+        kinds = {type(one).__name__ for one in nested_iterables(part._ex_iterable)}
+        self.has_cursor = "BufferShuffledExamplesIterable" not in kinds
         if self.has_cursor:
             self.slow = "torch's DataLoader can't reach the state of its workers; torchdata's "
             self.slow += "StatefulDataLoader continues at once"
@@ -41,21 +45,22 @@ class _Stream(LibraryState):
         return self.part._starting_state_dict
 
     def _cursor(self) -> Any:
-        return self.part.state_dict()
+        return (self.part if self.stand_in is None else self.stand_in).state_dict()
 
     def _load(self, state: Any) -> None:
         self._iteration = self.part._state_dict
-        self.part.load_state_dict(state)
+        (self.part if self.stand_in is None else self.stand_in).load_state_dict(state)
 
     def _settle(self) -> bool:
         begun = self.part._state_dict is not self._iteration
         if begun:
             self.part.load_state_dict(self._scripts_state)
-        return begun
+        return begun or self.stand_in is not None
 
 
-def _has_shuffle_buffer(iterable: Any) -> bool:
-    if type(iterable).__name__ == "BufferShuffledExamplesIterable":
-        return True
-    inner = [getattr(iterable, "ex_iterable", None), *getattr(iterable, "ex_iterables", ())]
-    return any(_has_shuffle_buffer(one) for one in inner if one is not None)
+def nested_iterables(iterable: Any) -> Iterator[Any]:
+    """A stream's ``_ex_iterable``, and those that it reads."""
+    yield iterable
+    for inner in (getattr(iterable, "ex_iterable", None), *getattr(iterable, "ex_iterables", ())):
+        if inner is not None:
+            yield from nested_iterables(inner)
