@@ -4,6 +4,7 @@ from collections import Counter
 
 import datasets
 import pytest
+import tqdm
 from datasets.distributed import split_dataset_by_node
 from resized_ranks import Job
 from torch.utils.data import DataLoader
@@ -19,6 +20,11 @@ pytestmark = [
 ]
 ALL = list(range(240))
 READ = []
+
+
+@pytest.fixture(autouse=True)
+def no_progress_thread(monkeypatch):
+    monkeypatch.setattr(tqdm.tqdm, "monitor_interval", 0)
 
 
 def table():
@@ -89,8 +95,7 @@ def test_a_stream_uses_each_row_once(stream, kind, worlds):
 @pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 @pytest.mark.parametrize("stream", ["3 shards", "12 files"])
 def test_workers_use_each_row_once(stream, kind, persistent):
-    workers = 3 if stream == "3 shards" else 2
-    make = loaders(STREAMS[stream], kind, num_workers=workers, persistent_workers=persistent)
+    make = loaders(STREAMS[stream], kind, num_workers=2, persistent_workers=persistent)
     job = Job(make, 2).run(7).restart(1).run(5).restart().run(2).restart(2).run(1)
     assert sorted(job.finish()) == ALL
     assert job.warnings == []

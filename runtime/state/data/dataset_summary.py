@@ -66,7 +66,10 @@ def describe_shard(source: Any, *, listed: bool) -> dict[str, Any]:
 
 def entry_digest(dataset: Any, index: int) -> tuple[bytes, bool]:
     """A digest of what ``dataset`` holds for one sample, and whether that is more than an index."""
-    entries, is_known = _entries(dataset, index, 0)
+    try:
+        entries, is_known = _entries(dataset, index, 0)
+    except Exception:  # the script's containers, at an index that training may never ask for
+        entries, is_known = [index], False
     return bytes.fromhex(_Sampler(by_row=True).digest([entries])), is_known
 
 

@@ -34,6 +34,7 @@ from ftrain.runtime.state.data.notices import (
     library_notice,
     mismatch_remedy,
     repeat_notice,
+    whole_step_notice,
 )
 from ftrain.runtime.state.data.parts import DataParts, has_state
 from ftrain.runtime.state.data.remainder import Remainder
@@ -69,6 +70,7 @@ class DataPosition:
     """
 
     _uses_root_state = True
+    may_be_split = True  # by the script, so that a resize has to examine it
     multiple = 1  # a resharded epoch continues at a multiple of this many batches
 
     def __init__(
@@ -181,13 +183,15 @@ class DataPosition:
             before, consumed = Stretch.of(dealt), dealt["consumed"]
             split = self._resume_split(state, before, consumed)
             self._stretch = split or self._resume(before, consumed)
+            if before.wraps and not before.same_layout(self._stretch):
+                self._notify(repeat_notice(consumed, before.told_from(self._stretch), bound=True))
 
     def _resume_split(
         self, state: dict[str, Any], before: Stretch, consumed: int
     ) -> Stretch | None:
         """The stretch of data that the script splits by rank, if its used samples are known."""
         now, remainder = self._fresh(), state.get("remainder")
-        if remainder and remainder["place"] == self._place and self.has_local_order(now):
+        if remainder and self.has_local_order(now):
             if len(range(*remainder["shard"])) != len(self.shard_source):
                 return None
             self._remainder = Remainder(remainder)
@@ -695,9 +699,9 @@ class DataPosition:
         resumed = before.after(now, self.index, consumed, now.world * now.batch)
         if before.world != now.world or self._workers:
             self._warn(f"what an iterable yields can't be resharded, and {before.told_from(now)}")
-        else:
+        elif not before.wraps:
             self._warn_of_repeats(consumed - resumed.start, before.told_from(now))
-        return replace(resumed, wraps=before.wraps)
+        return resumed
 
     def _drawn(self) -> int:
         """Samples that this rank has drawn in the stretch, if all batches were whole."""
@@ -713,7 +717,7 @@ class DataPosition:
 
     def _warn_of_repeats(self, samples: int, layouts: str) -> None:
         if samples:
-            self._notify(repeat_notice(samples, f"it continues at a whole step, because {layouts}"))
+            self._notify(whole_step_notice(samples, layouts))
 
     def _notify(self, text: str) -> None:
         if self._rank == 0 and not self._replays_previous:  # that epoch is over
@@ -792,6 +796,8 @@ class LoaderPosition(DataPosition):
     @property
     def shard_source(self) -> Any:
         """See :attr:`DataPosition.shard_source`."""
+        if self._sampler.seat is not None and self._own[0] == self._place[1] > 1:
+            return None  # the sampler shards it
         source = self._sampler.source
         return source.indices if isinstance(source, SubsetRandomSampler) else self.loader.dataset
 

@@ -15,7 +15,7 @@ from typing import Any
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import replay
 from ftrain.runtime.state.data.libraries.huggingface_split import at_cursors, lane_cursors
-from ftrain.runtime.state.data.notices import repeat_notice
+from ftrain.runtime.state.data.notices import repeat_notice, whole_step_notice
 from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.sampling import Stretch
 from ftrain.runtime.state.data.shard_split import Shards
@@ -50,7 +50,7 @@ def may_be_split(small: Mapping[str, Any]) -> bool:
     state = small["data"]
     if "dealt" not in state or state.get("old_epoch", True):  # version 0.1.0 recorded too little
         return False
-    has_data = state["began"] is not None or "samples" in small.get("dataset", {})
+    has_data = state.get("began") is not None or "samples" in small.get("dataset", {})
     return has_data and not _shards(Stretch.of(state["dealt"]), small["world"][1])
 
 
@@ -90,7 +90,9 @@ def _offer(
     resize: Resize, position: DataPosition, small: Mapping[str, Any], summary: Mapping[str, Any]
 ) -> dict[str, Any] | None:
     """What this rank knows of itself and of some old ranks; None: there is nothing to examine."""
-    if position.data is None or not may_be_split(small) or not all(resize.saved):
+    if position.data is None or not position.may_be_split:
+        return None
+    if not may_be_split(small) or not all(resize.saved):
         return None
     state = small["data"]
     with position.rehearsing(state) as layout:
@@ -150,7 +152,7 @@ def _other_order(
         unit = now.world if turn == 1 and reader.skips_samples else step
         stretch = before.after(now, state["index"], consumed, unit)
         repeats = (consumed - stretch.start) * reader.samples
-        notice = repeats and repeat_notice(repeats, f"{resize.world_size} ranks begin at one step")
+        notice = repeats and whole_step_notice(repeats, before.told_from(now))
     else:
         # Far into an epoch, a run that ends before the epoch does should get mostly new samples.
         wraps = consumed > step * replay.RELOADED_MAX

@@ -153,7 +153,7 @@ class Stretch:
     def after(self, fresh: Stretch, index: int, consumed: int, unit: int) -> Stretch:
         """Go on under ``fresh``'s layout, without knowing who drew what: at the same place, less
         what does not fill a whole ``unit``, because to repeat samples is better than to skip."""
-        return replace(fresh, since=index, start=consumed // unit * unit)
+        return replace(fresh, since=index, start=consumed // unit * unit, wraps=self.wraps)
 
     def drawn(self, index: int) -> int:
         """Samples that all ranks together have drawn of it at ``index``."""

@@ -18,6 +18,10 @@ from ftrain.runtime.state.data.remainder import shard_ranges, used_in
 
 _Rank = Mapping[str, Any]
 _Gather = Callable[[Any], list[Any]]
+_NOT_FOUND = (
+    "ftrain does not find the earlier samples in strided or contiguous parts, so they are split "
+    "in another way or are other ones"
+)
 
 
 def is_split_again(length: int, ranks: int, new_length: int, new_ranks: int) -> bool:
@@ -69,20 +73,26 @@ class Shards:
         """The changes to the saved ``state``, a warning, and how the dataset has changed."""
         old, new = self._old, self._new
         used = [_used(*one) for one in zip(old.ranks, old.lengths, strict=True)]
-        if all(before == after for before, after in zip(old.keys, new.keys, strict=False)):
+        kept = all(before == after for before, after in zip(old.keys, new.keys, strict=False))
+        if kept and len(old.keys) != len(new.keys):
             return {}, self._own_datasets(used) if state["index"] else "", ""
         shard = new.shard_of[rank]
         strided = self._strided(shard, gather, position.shard_source)
-        change = self._change(located=strided is not None)
+        change = self._change()
         if not state["index"]:
-            return {}, "", change
+            unknown = self._probed and strided is None and not kept
+            return {}, "", change or f"may have changed: {_NOT_FOUND}" * unknown
         with position.rehearsing(state) as layout:
             edits = {"dealt": replace(layout, since=state["index"]).record() | {"consumed": 0}}
         cause = (
             f"the script splits its dataset by rank, in {len(old.keys)} parts before and "
             f"{len(new.keys)} now"
         )
-        again = repeat_notice(sum(used), f"{cause}, {self._obstacle(strided)}", bound=True)
+        obstacle = "ftrain can't tell which samples the old ranks have used"
+        if self._probed and strided is None and not kept:
+            obstacle = _NOT_FOUND
+        repeats = sum(used) + max(new.lengths) * len(new.lengths) - new.total
+        again = repeat_notice(repeats, f"{cause}. The epoch starts again: {obstacle}", bound=True)
         if not all(one["known_order"] for one in new.ranks):
             return edits | {"remainder": None}, again if sum(used) else "", change
         layers = self._layers(strided, state)
@@ -90,7 +100,6 @@ class Shards:
         unused = gather(len(own) - int(used_in(own, layers).sum()))
         count = 0 if used == old.lengths and not layers else max(unused)
         edits["remainder"] = {
-            "place": [rank, len(new.shard_of)],
             "layers": encode_tree(layers),
             "shard": [own.start, own.stop, own.step],
             "shuffle": layout.order and layout.order.shuffle,
@@ -132,10 +141,12 @@ class Shards:
 
     def _layers(self, strided: bool | None, state: Mapping[str, Any]) -> list[dict[str, Any]]:
         """What has been used, as :mod:`remainder` describes it; empty if that is not known."""
+        if strided is None:
+            return []
         old = self._old
         orders = [_order(*one) for one in zip(old.ranks, old.lengths, strict=True)]
         known = [one for one in orders if one is not None]
-        if strided is None or len(known) < len(orders):
+        if len(known) < len(orders):
             return []
         layer = {
             "strided": strided,
@@ -146,19 +157,12 @@ class Shards:
         earlier = state.get("remainder")
         return [*(decode_tree(earlier["layers"]) if earlier else ()), layer]
 
-    def _obstacle(self, strided: bool | None) -> str:
-        if strided is None:
-            return "and ftrain can't tell which samples are in which, so the epoch starts again"
-        return "and ftrain can't follow the sampler's order, so the epoch starts again"
-
-    def _change(self, *, located: bool) -> str:
+    def _change(self) -> str:
         old, new = self._old, self._new
         # A script may drop or pad a few samples, to give all ranks as many.
         if abs(old.total - new.total) >= max(len(old.keys), len(new.keys)):
             return f"has changed: all ranks together have {new.total} samples, and had {old.total}"
-        if located or not self._probed:
-            return ""
-        return "may have changed: its samples are other ones, or are not split evenly and in order"
+        return ""
 
     def _own_datasets(self, used: Sequence[int]) -> str:
         """The warning if the ranks that remain have kept their datasets, and go on in them."""

@@ -40,6 +40,8 @@ class WrappedPosition(DataPosition):
     ``loader`` is None if no single one matches so.  ``batch_size`` is per rank, and 1 if unknown.
     """
 
+    may_be_split = False  # the framework counts an epoch's batches, so it can't get more of them
+
     def __init__(
         self, data: Any, loader: Any, seed: int | None, rank: int, world_size: int, batch_size: int
     ) -> None:

@@ -175,7 +175,7 @@ def test_an_unknown_split_starts_the_epoch_again(kind, world):
     assert sorted(job.finish()[40:]) == ALL
     assert announced(job) == [40]
     assert "the script splits its dataset by rank" in job.warnings[0]
-    assert not any("has changed" in one for one in job.notes)
+    assert job.notes == []
 
 
 def test_a_state_of_an_earlier_release_starts_the_epoch_again():
@@ -189,27 +189,28 @@ def test_a_state_of_an_earlier_release_starts_the_epoch_again():
     assert job.notes == []
 
 
-@pytest.mark.parametrize("split", [SPLITS["list"], UNKNOWN["files"]], ids=["known", "unknown"])
-def test_a_resize_at_the_end_of_an_epoch_repeats_nothing(split):
-    make = loaders(split) if split is SPLITS["list"] else split
+@pytest.mark.parametrize("make", [loaders(SPLITS["list"]), UNKNOWN["files"]])
+def test_a_resize_at_the_end_of_an_epoch_repeats_nothing(make):
     job = Job(make, 2).run(30).restart(3)
     assert sorted(job.finish()) == ALL
     assert sorted(job.restart(1).finish()) == ALL
     assert job.warnings == []
 
 
-@pytest.mark.parametrize(
-    ("rows", "said"),
-    [
-        (range(300), "has changed: all ranks together have 300 samples, and had 240"),
-        (range(1000, 1240), "may have changed: its samples are other ones"),
-    ],
-)
-def test_a_changed_dataset_is_still_reported(rows, said):
+def test_a_dataset_that_has_grown_is_still_reported():
     job = Job(loaders(SPLITS["list"]), 2).run(5)
-    job.make = loaders(lambda r, w: list(rows)[r::w])
-    assert set(job.restart(3).finish()) >= set(rows)
+    job.make = loaders(lambda r, w: list(range(300))[r::w])
+    assert sorted(job.restart(1).finish()) == list(range(300))
+    said = "has changed: all ranks together have 300 samples, and had 240"
     assert [said in one for one in job.notes] == [True]
+
+
+@pytest.mark.parametrize("steps", [0, 5])
+def test_as_many_other_samples_are_still_reported(steps):
+    job = Job(loaders(SPLITS["list"]), 2).run(steps)
+    job.make = loaders(lambda r, w: list(range(1000, 1240))[r::w])
+    assert set(job.restart(3).finish()) >= set(range(1000, 1240))
+    assert ["or are other ones" in one for one in job.notes + job.warnings] == [True]
 
 
 def test_a_whole_dataset_that_has_halved_is_not_taken_for_a_shard():
@@ -315,6 +316,14 @@ def test_far_into_an_epoch_its_beginning_comes_last(make, steps, monkeypatch):
     assert seen[:4] == next(islice(make(0, 3), 4, None)).tolist()
     assert announced(job) == [56]
     assert sorted(job.finish()) == ALL
+
+
+def test_another_batch_size_keeps_the_beginning_for_last(monkeypatch):
+    monkeypatch.setattr(replay, "RELOADED_MAX", 3)
+    job = Job(sampler(by_file), 2).run(7).restart(3).run(2)
+    job.make = lambda r, w: DataLoader(ALL, 5, sampler=Own(lambda: by_file(r, w)))
+    assert sorted(job.restart().finish()[80:]) == ALL
+    assert announced(job) == [56, 80]
 
 
 class Reshuffled(IterableDataset):

@@ -41,7 +41,7 @@ class SplitStream:
         # Ranks that take turns by example have all read one stream.
         lanes = ranks if by_shards else 1
         self.fresh: dict[str, Any] = {
-            "source": [loader.dataset.num_shards, loader.num_workers],  # type: ignore[attr-defined]
+            "source": [_shards(loader.dataset), loader.num_workers],
             "lanes": lanes,
             "groups": lanes,
             "cursors": None,
@@ -79,7 +79,7 @@ def split_stream(loader: Any, world_size: int) -> SplitStream | None:
     if split is None:
         return SplitStream(loader, 0, 1, True)
     strategy = getattr(split, "strategy", "auto")
-    divides = dataset.num_shards % split.world_size == 0
+    divides = _shards(dataset) % split.world_size == 0
     by_shards = strategy == "shards" or (strategy == "auto" and divides)
     return SplitStream(loader, split.rank, split.world_size, by_shards)
 
@@ -138,7 +138,7 @@ class _Lane:
         self.number, self._cursor, self._begun = number, cursor, False
         stream: Any = object.__new__(type(dataset))  # copy() would share the attributes
         vars(stream).update(vars(dataset), _distributed=None)
-        options = {"strategy": "shards"} if dataset.num_shards % lanes else {}
+        options = {"strategy": "shards"} if _shards(dataset) % lanes else {}
         split = importlib.import_module("datasets.distributed").split_dataset_by_node
         self._stream = split(stream, number, lanes, **options)
         self._stream.set_epoch(dataset.epoch)
@@ -236,6 +236,11 @@ class Rest(IterableDataset[Any]):
         if report and active > 1 and missing >= step:  # the other workers have taken its turns
             cause = f"DataLoader worker {_worker()} had run out of data before the resize"
             warnings.warn(repeat_notice(missing // step * step, cause), stacklevel=1)
+
+
+def _shards(dataset: Any) -> int:
+    """The shards of all ranks together."""
+    return int(dataset._ex_iterable.num_shards)
 
 
 def _worker() -> int:
