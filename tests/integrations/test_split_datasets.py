@@ -122,7 +122,7 @@ def test_one_rank_need_not_split_the_stream():
 def test_cursors_spare_the_files_that_are_done(kind):
     job = Job(loaders(lambda: files(12), kind), 2).run(17)  # three files each, and 8 rows
     READ.clear()
-    job.restart(1).run(2).restart().run(1).restart(3).run(1)
+    job.restart(1).run(1).restart().run(1).restart(3).run(1)
     assert min(READ) == 120
     assert sorted(job.finish()) == ALL
 

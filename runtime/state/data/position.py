@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -43,6 +42,7 @@ from ftrain.runtime.state.data.sampling import ResumableSampler, Stretch, from_t
 from ftrain.runtime.state.data.stream_turns import Reader
 from ftrain.runtime.state.data.turns import Turn, Turns
 from ftrain.runtime.state.data.workers import Workers, has_worker_processes, replaced
+from ftrain.runtime.state.data.wrap_around import wrap_around
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 
@@ -218,15 +218,6 @@ class DataPosition:
             self._drop_workers()
         self._split_record = self.split and self.split.fresh
         self._rest = self._remainder = None
-
-    @contextmanager
-    def _reading_rest(self) -> Iterator[None]:
-        """An iterator that the loader creates in the block reads the rest of a split stream."""
-        if self.split is None or self._rest is None:
-            yield
-        else:
-            with replaced(self.split.loader, dataset=self._rest):
-                yield
 
     def _drop_workers(self) -> None:
         for workers in self._workers.values():
@@ -631,42 +622,25 @@ class DataPosition:
             cheap = math.inf if stateless else RELOADED_MAX
         # A cursor would be loaded before the skipped batches, instead of after them.
         shortcuts = self._rest is not None or not skip or bool(self._parts.own_states())
-        recorded = RecordedIterator(self._source, self._parts, cheap=cheap, shortcuts=shortcuts)
+        source = self._source(skip)
+        recorded = RecordedIterator(source, self._parts, cheap=cheap, shortcuts=shortcuts)
         return self._replay(recorded, saved)
 
-    def _source(self) -> Iterator[Any]:
-        """The batches of the stretch."""
-        stretch = self._stretch
-        if self._rest is not None:
-            self._drop_workers()  # persistent ones have the script's stream
-            with self._reading_rest():
-                rest: Iterator[Any] = iter(self.data)
-            return rest
-        if stretch.wraps:
-            return self._wrapping(partial(iter, self.data), self._workers.values())
-        return skipped(iter(self.data), stretch.start // (stretch.world * stretch.batch))
+    def _source(self, skip: int) -> Callable[[], Iterator[Any]]:
+        """Makes the stretch's iterator.  A reference to ``self`` would keep its workers alive."""
+        data, rest, workers = self.data, self._rest, list(self._workers.values())
+        if self._stretch.wraps:
+            return partial(wrap_around, partial(iter, data), skip, self._parts, self.epoch, workers)
+        if rest is None:
+            return lambda: skipped(iter(data), skip)
 
-    def _wrapping(
-        self, source: Callable[[], Iterator[Any]], workers: Iterable[Workers] = ()
-    ) -> Iterator[Any]:
-        """The epoch from the stretch's start on, and then what lies before that."""
-        parts, stretch = self._parts, self._stretch
-        skip = stretch.start // (stretch.world * stretch.batch)
-        start = parts.save(loaders=False)
-        start.pop("kept", None)  # the script decides on these
-        yield from skipped(source(), skip)
-        random, attributes = random_state(), parts.attributes()
-        parts.restore(start)  # for the same order
-        with ExitStack() as stack:
+        def read_rest() -> Any:
             for one in workers:
-                one.drop()
-                stack.enter_context(one.starting(self.epoch, one.base_seed))
-            beginning = islice(source(), skip)
-            first = list(islice(beginning, 1))
-        set_random_state(random)
-        yield from first
-        yield from beginning
-        parts.set_attributes(attributes)
+                one.drop()  # persistent ones have the script's stream
+            with replaced(data, dataset=rest):
+                return iter(data)
+
+        return read_rest
 
     def _replay(self, recorded: RecordedIterator, saved: dict[str, Any]) -> RecordedIterator:
         """Start ``recorded``, and bring it to the position."""
@@ -980,7 +954,9 @@ class LoaderPosition(DataPosition):
             if stretch.order is None:
                 source = partial(sampler.remaining, stretch, stretch.since)
                 if stretch.wraps:
-                    source = partial(self._wrapping, partial(iter, sampler.inner))
+                    skip = stretch.start // (stretch.world * stretch.batch)
+                    whole = partial(iter, sampler.inner)
+                    source = partial(wrap_around, whole, skip, self._parts, self.epoch)
                 recorded = RecordedIterator(source, self._parts, ahead=ahead, cheap=math.inf)
                 return self._replay(recorded, saved)
             if self.index or self._seat is not None:

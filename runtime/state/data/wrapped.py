@@ -168,9 +168,12 @@ class WrappedPosition(DataPosition):
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
         """An iterator that the loader creates in the block gets its indices from ``entries``."""
         loader, sampler = self._loader, self._sampler
-        if loader is None or sampler is None:
-            with self._reading_rest():
+        if self.split is not None and self._rest is not None:
+            with replaced(self.split.loader, dataset=self._rest):
                 yield
+            return
+        if loader is None or sampler is None:
+            yield
             return
 
         def get_iterator() -> Any:  # no longer than this: the framework reads the sampler too
