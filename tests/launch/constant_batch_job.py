@@ -100,11 +100,17 @@ def huggingface():
         def on_step_end(self, args, state, control, **_):
             stepped(state.global_step, round(state.epoch, 6))
 
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(rows[: 2 * TOTAL * 5])
+
+    streams = KIND == "streaming"
     arguments = TrainingArguments(
         "out",
         per_device_train_batch_size=BATCH,
         dataloader_drop_last=PLAIN,
         num_train_epochs=EPOCHS,  # the linear schedule follows from it
+        max_steps=5 * EPOCHS if streams else -1,
         learning_rate=0.01,
         use_cpu=True,
         ddp_backend=None if PLAIN else "gloo",
@@ -113,7 +119,8 @@ def huggingface():
         disable_tqdm=True,
     )
     rows = [{"batch": sample} for sample in range(SAMPLES)]
-    Trainer(Model(), arguments, train_dataset=rows, callbacks=[Recorder()]).train()
+    data = Stream() if streams else rows
+    Trainer(Model(), arguments, train_dataset=data, callbacks=[Recorder()]).train()
 
 
 def lightning():
@@ -158,4 +165,4 @@ def lightning():
     trainer.fit(Module(), loader, DataLoader(range(1)))
 
 
-{"session": session_loop, "huggingface": huggingface, "lightning": lightning}[KIND]()
+{"session": session_loop, "lightning": lightning}.get(KIND, huggingface)()

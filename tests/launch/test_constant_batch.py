@@ -39,7 +39,12 @@ def worlds(folder):
 
 def require_reference(folder, launch):
     """Each step, also one that was repeated, has the weights and epoch of the plain run's."""
-    for complaint in ("may be drawn again", "could not reproduce", "may differ"):
+    for complaint in (
+        "may be drawn again",
+        "this epoch repeats",
+        "could not reproduce",
+        "may differ",
+    ):
         assert complaint not in launch.shown
     with start_python(folder, "plain") as plain:
         assert plain.wait(200) == 0
@@ -71,7 +76,7 @@ def test_three_nodes_then_two_then_three_follow_one_process(tmp_path, monkeypatc
 @pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("kind", "nodes", "total", "smaller"),
-    [("huggingface", "2:3", 6, 2), ("lightning", "1:3", 3, 1)],
+    [("huggingface", "2:3", 6, 2), ("streaming", "2:3", 6, 2), ("lightning", "1:3", 3, 1)],
 )
 def test_a_resized_trainer_follows_one_process(
     tmp_path, monkeypatch, warm_imports, kind, nodes, total, smaller

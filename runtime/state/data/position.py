@@ -32,11 +32,10 @@ from ftrain.runtime.state.data.notices import (
     kept_in_workers_notice,
     library_notice,
     mismatch_remedy,
-    repeat_notice,
-    whole_step_notice,
 )
 from ftrain.runtime.state.data.parts import DataParts, has_state
 from ftrain.runtime.state.data.remainder import Remainder
+from ftrain.runtime.state.data.repeats import repeat_notice, whole_step_notice
 from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator, digest
 from ftrain.runtime.state.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
 from ftrain.runtime.state.data.stream_turns import Reader

@@ -15,8 +15,8 @@ from typing import Any
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import replay
 from ftrain.runtime.state.data.libraries.huggingface_split import at_cursors, lane_cursors
-from ftrain.runtime.state.data.notices import repeat_notice, whole_step_notice
 from ftrain.runtime.state.data.position import DataPosition
+from ftrain.runtime.state.data.repeats import repeat_notice, whole_step_notice
 from ftrain.runtime.state.data.sampling import Stretch
 from ftrain.runtime.state.data.shard_split import Shards
 from ftrain.runtime.state.data.stream_turns import turn_size

@@ -12,9 +12,9 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data.dataset_summary import entry_digest, probed_places
-from ftrain.runtime.state.data.notices import repeat_notice
 from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.remainder import shard_ranges, used_in
+from ftrain.runtime.state.data.repeats import repeat_notice
 
 _Rank = Mapping[str, Any]
 _Gather = Callable[[Any], list[Any]]

@@ -13,6 +13,7 @@ from test_file_restore import held, image
 from torch.distributed import DistNetworkError, HashStore
 
 from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.comms.errors import RestoreError
 from ftrain.comms.protocol.phases import Where
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
@@ -35,6 +36,20 @@ def test_no_rank_passes_before_the_last_and_each_makes_two_requests():
     with ThreadPoolExecutor(ranks) as pool:
         list(pool.map(restore, range(ranks)))
     assert len(store.method_calls) == len(Point) * (2 * ranks + 1)
+
+
+def test_ranks_exchange_values_and_a_missing_one_is_an_error():
+    store = HashStore()
+
+    def restore(rank):
+        barrier = RestoreBarrier(store, 4, "a", 60)
+        return [sorted(barrier.exchange(bytes([turn, rank]))) for turn in range(2)]
+
+    expected = [[bytes([turn, rank]) for rank in range(4)] for turn in range(2)]
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(restore, range(4))) == [expected] * 4
+    with pytest.raises(RestoreError, match="one of them has failed or is stuck"):
+        RestoreBarrier(store, 2, "b", 0.05).exchange(b"")
 
 
 def test_the_wait_lasts_while_a_restore_advances_and_then_ends_for_all(monkeypatch):

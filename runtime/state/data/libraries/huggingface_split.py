@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data.libraries.base import defined_in
 from ftrain.runtime.state.data.libraries.huggingface import nested_iterables, recognize
-from ftrain.runtime.state.data.notices import repeat_notice
+from ftrain.runtime.state.data.repeats import repeat_notice
 
 LANES = "lanes"  # the only key of a Rest's state
 
