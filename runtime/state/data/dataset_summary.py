@@ -41,7 +41,7 @@ def summarize(data: Any) -> dict[str, Any]:
 
 def summarize_datasets(datasets: list[Any]) -> dict[str, Any]:
     """The sample count and digest of the datasets that have a length; empty if none has."""
-    found = [(one, size) for one in datasets if (size := _size(one)) is not None]
+    found = [(one, size) for one in datasets if (size := size_of(one)) is not None]
     if not found:
         return {}
     datasets, sampler = [one for one, _ in found], _Sampler(by_row=False)
@@ -56,7 +56,7 @@ def describe_shard(source: Any, *, listed: bool) -> dict[str, Any]:
 
     ``listed``: the loop iterates it directly.  It is ``telling`` if its entries tell samples apart.
     """
-    if (length := _size(source)) is None:
+    if (length := size_of(source)) is None:
         return {}
     entries = [entry_digest(source, place) for place in probed_places(length)]
     telling = len({digest for digest, is_known in entries if is_known}) > 1
@@ -79,16 +79,16 @@ def _entries(holder: Any, index: int, depth: int) -> tuple[list[Any], bool]:
         return [holder[index]], True
     if _from_hugging_face(holder) and hasattr(holder, "_indices"):
         return [_row(holder, index)], True
-    if isinstance(holder, Subset) and _size(holder) == _size(holder.indices):
+    if isinstance(holder, Subset) and size_of(holder) == size_of(holder.indices):
         return _entries(holder.dataset, int(holder.indices[index]), depth)[0], True
     found: list[Any] = []
-    size, attributes = _size(holder), getattr(holder, "__dict__", {})
+    size, attributes = size_of(holder), getattr(holder, "__dict__", {})
     for name, value in sorted(attributes.items()) if depth < _DEPTH_MAX else ():
         columns = list(islice(value.values(), _ENTRIES)) if type(value) is dict else [value]
         if type(value) is tuple and len(value) != size:  # as in TensorDataset
             columns = list(value[:_ENTRIES])
         for column in () if _OF_THE_PROCESS.search(name) else columns:
-            if _holds_samples(column, 1) and _size(column) == size:
+            if _holds_samples(column, 1) and size_of(column) == size:
                 entries, is_known = _entries(column, index, depth + 1)
                 found += entries if is_known else ()
     return (found, True) if found else ([index], False)
@@ -129,7 +129,8 @@ def datasets_of(data: Any) -> list[Any]:
     return [one.dataset for one in DataParts(data).parts.values() if isinstance(one, DataLoader)]
 
 
-def _size(dataset: Any) -> int | None:
+def size_of(dataset: Any) -> int | None:
+    """The length of a map-style dataset; None if it has none."""
     if isinstance(dataset, IterableDataset):  # its length may depend on the ranks and workers
         return None
     try:
@@ -254,7 +255,7 @@ def _items(value: Any, is_dataset: bool) -> list[Any]:
         if hasattr(type(value), "to_pylist"):  # an Arrow table
             return [value.slice(row, 1).to_pylist() for row in probed_places(len(value))[::5]]
         return [getattr(value, name, None) for name in ("_indices", "_data")]
-    if (is_dataset or isinstance(value, Dataset)) and (size := _size(value)) is not None:
+    if (is_dataset or isinstance(value, Dataset)) and (size := size_of(value)) is not None:
         attributes: Mapping[str, Any] = getattr(value, "__dict__", {})
         return [size, *(one for _, one in sorted(attributes.items()) if _holds_samples(one, size))]
     return []

@@ -69,7 +69,7 @@ class DataPosition:
     """
 
     _uses_root_state = True
-    may_be_split = True  # by the script, so that a resize has to examine it
+    examines_resize = True  # the ranks compare their data, which the script may have split
     multiple = 1  # a resharded epoch continues at a multiple of this many batches
 
     def __init__(

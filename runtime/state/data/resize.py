@@ -90,7 +90,7 @@ def _offer(
     resize: Resize, position: DataPosition, small: Mapping[str, Any], summary: Mapping[str, Any]
 ) -> dict[str, Any] | None:
     """What this rank knows of itself and of some old ranks; None: there is nothing to examine."""
-    if position.data is None or not position.may_be_split:
+    if position.data is None or not position.examines_resize:
         return None
     if not may_be_split(small) or not all(resize.saved):
         return None

@@ -10,16 +10,19 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import islice, repeat
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from ftrain.runtime.state.data.dataset_summary import size_of
 from ftrain.runtime.state.data.libraries.huggingface_split import split_stream
 from ftrain.runtime.state.data.parts import DataParts, Encoded, has_state
 from ftrain.runtime.state.data.position import DataPosition, follows_its_sampler
-from ftrain.runtime.state.data.replay import RecordedIterator
+from ftrain.runtime.state.data.repeats import repeat_notice
+from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator
 from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
 from ftrain.runtime.state.data.shard_split import is_split_again
 from ftrain.runtime.state.data.workers import Workers, replaced
@@ -40,7 +43,7 @@ class WrappedPosition(DataPosition):
     ``loader`` is None if no single one matches so.  ``batch_size`` is per rank, and 1 if unknown.
     """
 
-    may_be_split = False  # the framework counts an epoch's batches, so it can't get more of them
+    examines_resize = False  # a trainer loads its position late, when the ranks no longer meet
 
     def __init__(
         self, data: Any, loader: Any, seed: int | None, rank: int, world_size: int, batch_size: int
@@ -206,7 +209,9 @@ class WrappedPosition(DataPosition):
         if before.same_layout(now):
             return before
         own = self._drawing
-        then = (self._saved or {}).get("drawing", own)
+        # Earlier releases did not save it, and a single rank does not show how several have drawn.
+        shown = before.world == 1 or now.world > 1 or self.collective
+        then = (self._saved or {}).get("drawing", own | {"in_turn": own["in_turn"] and shown})
         samples = 1  # for each one that is counted
         if own["stream_batch"] and own["stream_batch"] == then["stream_batch"]:
             # A framework may not tell a stream's batch size, so whole batches are counted.
@@ -214,29 +219,40 @@ class WrappedPosition(DataPosition):
                 consumed // before.batch * now.batch,
                 own["stream_batch"] / now.batch,
             )
-        step = now.world * now.batch * self.multiple
+        step, layouts = now.world * now.batch * self.multiple, before.told_from(now)
+        used = round(consumed * samples)
+        split_again = is_split_again(then["samples"], before.world, own["samples"], now.world)
+        # Far into a stream, to start again would cost more than the samples that it saves.
+        early = own["stream_batch"] and consumed <= step * RELOADED_MAX
         if own == then and own["in_turn"]:
-            self._warn_of_repeats(round(consumed % step * samples), before.told_from(now))
+            self._warn_of_repeats(round(consumed % step * samples), layouts)
+        elif split_again or (early and before.world != now.world and self._parts.can_reread()):
+            cause = f"ftrain can't tell how the data is split by rank, and {layouts}"
+            if used:
+                self._notify(repeat_notice(used, f"it starts again, because {cause}", bound=True))
+            return replace(now, since=self.index)
         else:
             self._warn(
-                f"ftrain can't tell how the data is split by rank, so up to "
-                f"{round(consumed * samples)} are affected. It continues at the nearest whole "
-                f"step, because {before.told_from(now)}"
+                f"up to {used} of them, since ftrain can't tell which ones the ranks have used. It "
+                f"continues at the nearest whole step, because {layouts}"
             )
         return before.after(now, self.index, consumed, step)
 
     @cached_property
     def _drawing(self) -> dict[str, Any]:
-        """Whether the ranks take turns in an order that does not depend on them, and the batch
-        size of a stream."""
+        """Whether the ranks take turns in an order that does not depend on them, the length of a
+        map-style dataset, and the batch size of a stream."""
         loaders = [one for one in self._parts.parts.values() if isinstance(one, DataLoader)]
         if not loaders or not isinstance(dataset := loaders[0].dataset, IterableDataset):
-            return {"in_turn": _has_one_order(self._loader, self._world_size), "stream_batch": 0}
+            in_turn = _has_one_order(self._loader, self._world_size)
+            samples = sum(size_of(one.dataset) or 0 for one in loaders[:1])
+            return {"in_turn": in_turn, "samples": samples, "stream_batch": 0}
         # Accelerate reads a stream on rank 0, or has each rank keep its batches of the whole.
         shared = self._world_size == 1 or type(dataset).__name__ == "IterableDatasetShard"
         in_turn = self.collective or (shared and not self._workers)
         splits = any(getattr(one, "split_batches", False) for one in (self.data, dataset))
-        return {"in_turn": in_turn and not splits, "stream_batch": loaders[0].batch_size or 1}
+        batch = loaders[0].batch_size or 1
+        return {"in_turn": in_turn and not splits, "samples": 0, "stream_batch": batch}
 
     def is_split_again(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
         """Whether two summaries of the dataset differ because the script splits it by rank."""

@@ -97,8 +97,56 @@ def test_another_number_of_ranks_continues_at_a_whole_step():
     for _ in range(3):  # 12 samples on both ranks
         before.next()
     after = opened(0, 1)
-    with pytest.warns(UserWarning, match="nearest whole step"):
+    with pytest.warns(UserWarning, match="repeats 4 samples.*nearest whole step"):
         after.load(decode_tree(encode_tree(before.state())))
     assert after.offset == 4
     order = list(after.data.loader.sampler)
     assert [int(one) for _ in range(16) for one in after.next_in_epoch()] == order[8:]
+
+
+def test_a_resize_at_a_whole_step_says_nothing():
+    def opened(world_size):
+        sampler = DistributedSampler(range(40), world_size, 0)
+        return position_in(Prefetcher(sampler=sampler), 0, world_size)
+
+    before, after = opened(2), opened(1)
+    for _ in range(3):
+        before.next()
+    after.load(decode_tree(encode_tree(before.state())))
+    assert after.offset == 6
+
+
+class Listed(torch.utils.data.IterableDataset):
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __iter__(self):
+        return iter(self.samples)
+
+
+@pytest.mark.parametrize("kind", [list, Listed])
+def test_data_that_the_script_splits_starts_again(kind):
+    def opened(world_size):
+        loader = DataLoader(kind(range(40 // world_size)), 2)
+        return WrappedPosition(loader, loader, None, 0, world_size, 2)
+
+    before, after = opened(1), opened(2)
+    for _ in range(3):
+        before.next()
+    with pytest.warns(UserWarning, match="repeats up to 6 samples, and leaves out none"):
+        after.load(decode_tree(encode_tree(before.state())))
+    assert after.offset == 0
+    assert [int(one) for _ in range(10) for one in after.next_in_epoch()] == list(range(20))
+
+
+def test_a_state_of_an_earlier_release_is_not_taken_for_exact():
+    def opened(world_size):
+        loader = DataLoader(range(40 // world_size), 2)
+        return WrappedPosition(loader, loader, None, 0, world_size, 2)
+
+    before = opened(2)
+    before.next()
+    state = before.state()
+    del state["drawing"]
+    with pytest.warns(UserWarning, match="may be drawn again or be left out: up to 4"):
+        opened(1).load(decode_tree(encode_tree(state)))
