@@ -1,5 +1,6 @@
 """A resize in the middle of an epoch over Hugging Face datasets that are split by rank."""
 
+import warnings
 from collections import Counter
 
 import datasets
@@ -100,6 +101,18 @@ def test_workers_use_each_row_once(stream, kind, persistent):
     assert sorted(job.finish()) == ALL
     assert job.warnings == []
     assert sorted(job.finish()) == ALL
+
+
+def test_a_worker_that_had_ended_counts_what_the_others_repeat():
+    job = Job(loaders(lambda: files(3), num_workers=2), 1).run(50)  # one worker has 20 batches
+    saved = job.saved()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # the workers inherit it
+        seen = job.restart(2).finish()
+    assert set(seen) == set(ALL)
+    assert len(seen) == 240 + 20
+    with pytest.raises(UserWarning, match="repeats 20 samples"):
+        job.restart(2, saved).finish()
 
 
 def test_the_last_step_is_padded_so_that_all_ranks_take_it():
