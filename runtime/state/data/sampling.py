@@ -89,6 +89,7 @@ class Stretch:
     again: tuple[int, ...] = ()  # places of the order before that of which nothing came
     order: Order | None = None  # None: not known here, it is a sampler's own affair
     round: int = 0  # batches that the ranks take together, in as many passes as it needs; 0: world
+    wraps: bool = False  # what lies before ``start`` is drawn too, at the end
 
     @property
     def quota(self) -> int:
@@ -125,6 +126,7 @@ class Stretch:
             "start": self.start,
             "again": list(self.again),
             "round": self.round,
+            "wraps": self.wraps,
             "order": order and {"length": order.length, "shuffle": order.shuffle},
         }
 
@@ -139,6 +141,7 @@ class Stretch:
             start=record["start"],
             again=tuple(record.get("again", ())),
             round=record.get("round", 0),
+            wraps=record.get("wraps", False),
             order=None if order is None else Order(order["length"], order["shuffle"]),
         )
 
@@ -150,7 +153,7 @@ class Stretch:
     def after(self, fresh: Stretch, index: int, consumed: int, unit: int) -> Stretch:
         """Go on under ``fresh``'s layout, without knowing who drew what: at the same place, less
         what does not fill a whole ``unit``, because to repeat samples is better than to skip."""
-        return replace(fresh, since=index, start=consumed // unit * unit)
+        return replace(fresh, since=index, start=consumed // unit * unit, wraps=self.wraps)
 
     def drawn(self, index: int) -> int:
         """Samples that all ranks together have drawn of it at ``index``."""
@@ -248,6 +251,11 @@ class ResumableSampler:
     def drops_last(self) -> bool:
         """Whether samples that fill no batch on all ranks are left out."""
         return any(one is not None and one.drop_last for one in (self._seat, self._batcher))
+
+    @property
+    def source(self) -> Any:
+        """The sampler of single samples; None if only batches can be drawn."""
+        return self._source if self._splittable else None
 
     def entry(self, samples: list[int]) -> Any:
         """What the loader's sampler would yield for one batch."""
@@ -356,9 +364,13 @@ class ResumableSampler:
         else:
             skip += stretch.start // (stretch.world * stretch.batch)
             return skipped(iter(self.inner), skip)
+        return skipped(self.batched(samples), skip)
+
+    def batched(self, samples: Iterable[Any]) -> Iterator[Any]:
+        """What the loader's sampler would yield for ``samples``."""
         if self._batcher is not None:
             samples = BatchSampler(samples, self._batcher.batch_size, self._batcher.drop_last)
-        return skipped(iter(samples), skip)
+        return iter(samples)
 
     def _rewind(self, order: Order) -> bool:
         """Have the user's sampler repeat ``order``, if that came from its own generator: the
