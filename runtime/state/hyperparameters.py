@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.state.resize.ratios import Resize
+from ftrain.runtime.state.resize.ratios import SizeChange
 from ftrain.runtime.state.resize.stretching import Settings, is_on_curve, stretch
 from ftrain.runtime.state.schedules import Curve, Schedule
 
@@ -66,7 +66,7 @@ class Hyperparameters:
         self.in_effect = self._script  # the settings that the run's present values come from
         self.message = ""  # for the user, about the newest restore
         self.overridden = False  # it has taken the script's values
-        self.resize: Resize | None = None  # set before a restore on another number of ranks
+        self.resize: SizeChange | None = None  # set before a restore on another number of ranks
         self.resize_notices: list[str] = []  # for the user, about the newest restore
         self._continuous: list[Schedule] = []
         self._remedy = _OVERRIDE
@@ -137,7 +137,7 @@ class Hyperparameters:
         old: dict[str, Any],
         new: dict[str, Any],
         changes: list[_Change],
-        resize: Resize | None,
+        resize: SizeChange | None,
         replaced: Mapping[str, tuple[str, str]],
     ) -> list[_Change]:
         """Continue each schedule at its share of the run; returns the ``changes`` that remain."""
@@ -284,7 +284,7 @@ def _scaled(rate: Any, before: Any, after: Any) -> Any:
 
 
 def _scaled_with_ranks(
-    changes: list[_Change], earlier: Mapping[str, Any], resize: Resize | None
+    changes: list[_Change], earlier: Mapping[str, Any], resize: SizeChange | None
 ) -> list[_Change]:
     """The changes that are no edits; ``earlier``: the script's values at the saved size."""
 

@@ -105,7 +105,7 @@ class ResizeCheck(StepObserver):
         newest = (Skip(run.step - back, skips.update_steps) for back in (1, 2))
         batches = max(map(skips.batches_in, newest))
         ranks = run.training.data_place[1]
-        samples = max(skips.batch_samples(), ranks)
+        samples = max(skips.batch_samples() * run.data.uncounted_ranks, ranks)
         return Update(skips.update_steps, batches * samples, in_samples=samples > ranks)
 
     def _rates(self) -> tuple[float, ...]:

@@ -405,6 +405,11 @@ class DataPosition:
         """Samples that the group's ranks draw in one step; a batch of unknown size counts as 1."""
         return _batch_size(self.data) * self._place[1]
 
+    @property
+    def uncounted_ranks(self) -> int:
+        """The ranks that each draw a :meth:`group_batch`, if no sampler shards the data."""
+        return 1
+
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
         """Requeue batches that were not trained on; False if their samples are unknown.
 
@@ -899,6 +904,11 @@ class LoaderPosition(DataPosition):
     def group_batch(self) -> int:
         """See :meth:`DataPosition.group_batch`."""
         return self._sampler.batch_size * min(self._own[0], self._place[1])
+
+    @property
+    def uncounted_ranks(self) -> int:
+        """See :attr:`DataPosition.uncounted_ranks`."""
+        return self._place[1] if self._own[0] == 1 else 1
 
     def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
         if seat == self._seat or self._turns or not self.dealt or self._old_stateful:

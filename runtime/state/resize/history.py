@@ -16,7 +16,7 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
-from ftrain.runtime.state.resize.ratios import Resize
+from ftrain.runtime.state.resize.ratios import SizeChange
 
 STATE_KEY = "size"
 
@@ -58,7 +58,7 @@ class SizeHistory:
     def __init__(self, ranks: int, limits: Sequence[float | None]) -> None:
         steps, updates = (None if one in (None, math.inf) else float(one or 0) for one in limits)
         self.size = Size(limits=(steps, updates))
-        self.resize: Resize | None = None  # of the newest restore
+        self.resize: SizeChange | None = None  # of the newest restore
         self.measure: Callable[[], Update | None] = lambda: None
         self._ranks = ranks
         self._encoded: tuple[Size, bytes] | None = None
@@ -88,10 +88,10 @@ class SizeHistory:
         )
         self.resize = None
         if ranks_before != self._ranks:
-            resize = Resize(self._ranks / ranks_before, in_launch)
+            resize = SizeChange(self._ranks / ranks_before, in_launch)
             done = own_step, small.get("updates") or 0
             shifts, stretch = self._shifted(replace(before, shifts=shifts), done, resize)
-            self.resize = Resize(resize.growth, in_launch, stretch, done[1])
+            self.resize = SizeChange(resize.growth, in_launch, stretch, done[1])
             check = Check(
                 step=small["step"],
                 ranks_before=ranks_before,
@@ -104,7 +104,7 @@ class SizeHistory:
         self.change(resized=before.resized or self.resize is not None)
 
     def _shifted(
-        self, before: Size, done: tuple[int, int], resize: Resize
+        self, before: Size, done: tuple[int, int], resize: SizeChange
     ) -> tuple[tuple[int, int], float | None]:
         """The new shifts, and the run's stretch."""
         shifts = list(before.shifts)

@@ -13,7 +13,7 @@ _SHARE_OF_GROWTH = 0.25  # so that 63 ranks instead of 64 explain no edit of 10 
 
 
 @dataclass(frozen=True, slots=True)
-class Resize:
+class SizeChange:
     """A restore on another number of ranks.
 
     ``stretch``: the steps that the whole run would take now, over those at the saved size.  None

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftrain.runtime.state.resize.ratios import Resize, distance
+from ftrain.runtime.state.resize.ratios import SizeChange, distance
 from ftrain.runtime.state.schedules import Curve, Schedule
 
 Path = tuple[Any, ...]
@@ -57,7 +57,7 @@ class Stretched:
 
 
 def stretch(
-    schedule: Schedule, old: Settings, new: Settings, saved: Any, resize: Resize
+    schedule: Schedule, old: Settings, new: Settings, saved: Any, resize: SizeChange
 ) -> Stretched:
     """Edit the ``saved`` state, which a scheduler with the ``old`` settings has reached."""
     before, after = old.numbers(), new.numbers()
@@ -159,7 +159,7 @@ def _ratios(
     lengths: Mapping[Path, tuple[float, float]],
     changed: set[Path],
     expected: list[float],
-    resize: Resize,
+    resize: SizeChange,
 ) -> list[float]:
     """The ratios of the new length to the old one that the resize explains, the best first.
 
@@ -194,7 +194,7 @@ def _fixed_end(
     schedule: Schedule,
     lengths: Mapping[Path, tuple[float, float]],
     position: int | None,
-    resize: Resize,
+    resize: SizeChange,
 ) -> str:
     """The length of a schedule that counts updates, if the run now has more or fewer of them."""
     if resize.stretch is None or position is None or position < resize.updates / 2:
@@ -266,7 +266,7 @@ def _factor(saved: Any) -> float | None:
 
 
 def _edit(
-    saved: Any, initial: Any, own: Mapping[Path, float | None], ratio: float, resize: Resize
+    saved: Any, initial: Any, own: Mapping[Path, float | None], ratio: float, resize: SizeChange
 ) -> None:
     """Multiply the positions and lengths in ``saved``.
 
