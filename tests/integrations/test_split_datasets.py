@@ -5,7 +5,10 @@ from collections import Counter
 
 import datasets
 import pytest
+import torch
 import tqdm
+from accelerate import PartialState
+from accelerate.data_loader import prepare_data_loader
 from datasets.distributed import split_dataset_by_node
 from resized_ranks import Job
 from torch.utils.data import DataLoader
@@ -174,3 +177,26 @@ def test_a_trainers_position_continues_a_split_stream():
     assert after.offset == 14
     seen += [int(row) for _ in range(46) for row in after.next_in_epoch()["id"]]
     assert sorted(seen) == ALL
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("sizes", [(2, 1, 1, 3), (1, 2, 3, 3), (3, 2, 2, 1)])
+def test_accelerates_shuffled_loader_uses_each_sample_once(sizes, workers, recwarn, request):
+    """Accelerate seeds the order in another way with one rank."""
+    PartialState(cpu=True)
+    request.addfinalizer(PartialState._reset_state)
+    seen, state = [], None
+    for number, ranks in enumerate(sizes):
+        for rank in reversed(range(ranks)):
+            torch.manual_seed(number)
+            loader = DataLoader(ALL, 2, shuffle=True, num_workers=workers)
+            loader = prepare_data_loader(loader, num_processes=ranks, process_index=rank)
+            position = WrappedPosition(loader, loader.base_dataloader, None, rank, ranks, 2)
+            position.prefetches = True
+            if state is not None:
+                position.load(decode_tree(state))
+            for _ in range(30 // ranks):
+                seen += position.next_in_epoch().tolist()
+        state = encode_tree(position.state())
+    assert sorted(seen) == ALL != seen
+    assert not [one for one in recwarn if "samples" in str(one.message)]

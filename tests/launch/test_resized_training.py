@@ -51,7 +51,7 @@ def require_whole_epochs(folder, epochs, samples):
     used = [set() for _ in range(epochs)]
     for path in folder.glob("steps-*.jsonl"):
         for row in {row["step"]: row for row in rows(path)}.values():
-            if kept.get(row["step"]) == row["world"]:
+            if kept.get(row["step"]) == row["world"] and row["epoch"] < epochs:
                 used[row["epoch"]].update(row["samples"])
     assert used == [set(range(samples))] * epochs
 
@@ -113,6 +113,7 @@ def test_a_job_shrinks_grows_and_finishes_its_epochs(
             assert f"ended at step {steps} of {steps}" in launch.shown
     if kind == "accelerate":
         assert steps == 84
+        require_whole_epochs(tmp_path, updates(tmp_path)[-1]["epoch"], samples)
     else:
         require_whole_epochs(tmp_path, 7, samples)
 

@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from itertools import islice, repeat
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 from ftrain.runtime.state.data.dataset_summary import size_of
 from ftrain.runtime.state.data.libraries.huggingface_split import split_stream
@@ -25,6 +25,7 @@ from ftrain.runtime.state.data.repeats import repeat_notice
 from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator
 from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
 from ftrain.runtime.state.data.shard_split import is_split_again
+from ftrain.runtime.state.data.shuffle_order import ShuffleOrder
 from ftrain.runtime.state.data.workers import Workers, replaced
 from ftrain.runtime.state.random_state import mix
 
@@ -33,8 +34,9 @@ _ONE_ORDER = (
     {"DistributedSampler"},
     {"BatchSamplerShard", "SeedableRandomSampler"},  # Accelerate's
     {"BatchSamplerShard", "SequentialSampler"},
+    {"BatchSamplerShard", "RandomSampler"},  # with a ShuffleOrder
 )
-_ONE_RANKS_ORDER = ({"SeedableRandomSampler"}, {"SequentialSampler"})  # the same with one rank
+_ONE_RANKS_ORDER = ({"SeedableRandomSampler"}, {"SequentialSampler"}, {"RandomSampler"})
 
 
 class WrappedPosition(DataPosition):
@@ -62,6 +64,7 @@ class WrappedPosition(DataPosition):
             self._slot = "sampler" if loader.batch_sampler is None else "batch_sampler"
             inner = getattr(loader, self._slot)
             self._sampler = ResumableSampler(inner, self.seed, self._slot != "sampler")
+        self._order = None if self._loader is None else ShuffleOrder.of(samplers_of(loader)[-1])
         self._gap = 0  # sampler entries after the first that the next iterator leaves out
         # The framework may change samplers between iter() and the first next().
         self._at_first_draw: Encoded | None = None
@@ -84,6 +87,8 @@ class WrappedPosition(DataPosition):
         """See :meth:`DataPosition.state`."""
         state = super().state()
         state["drawing"] = self._drawing
+        if self._order is not None:
+            state["shuffle_order"] = self._order.state
         if self._saved is None and self._began is not None:
             state["first_draw"] = self._at_first_draw
             if self._at_first_draw is None:
@@ -98,6 +103,8 @@ class WrappedPosition(DataPosition):
             if workers.running:  # a replay has to start them as the recorded epoch did
                 workers.loader._iterator = None
         self._saved_world = state.get("dealt", {}).get("world", self._world_size)
+        if self._order is not None:
+            self._order.state = state.get("shuffle_order", b"")
         super().load(state)
         saved = self._saved
         if saved and saved.get("recorded") and saved["place"] != self._place:
@@ -165,7 +172,12 @@ class WrappedPosition(DataPosition):
     def _entries(self, start: int, gap: int) -> Iterator[Any]:
         assert self._sampler is not None
         seed = mix(self.seed, self._rank, self.epoch) if self._workers else None
-        return _kept(iter(self._sampler.inner), start, gap, seed)
+        entries = iter(self._sampler.inner)
+        if self._order is not None and self._order.state and self._stretch.since > 0:
+            entries = self._order.repeated(entries)
+        elif self._order is not None:
+            entries = self._order.recorded(entries)
+        return _kept(entries, start, gap, seed)
 
     @contextmanager
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
@@ -224,7 +236,8 @@ class WrappedPosition(DataPosition):
         split_again = is_split_again(then["samples"], before.world, own["samples"], now.world)
         # Far into a stream, to start again would cost more than the samples that it saves.
         early = own["stream_batch"] and consumed <= step * RELOADED_MAX
-        if own == then and own["in_turn"]:
+        knows_order = self._order is None or self._order.state
+        if own == then and own["in_turn"] and knows_order:
             self._warn_of_repeats(round(consumed % step * samples), layouts)
         elif split_again or (early and before.world != now.world and self._parts.can_reread()):
             cause = f"ftrain can't tell how the data is split by rank, and {layouts}"
@@ -245,8 +258,10 @@ class WrappedPosition(DataPosition):
         loaders = [one for one in self._parts.parts.values() if isinstance(one, DataLoader)]
         if not loaders or not isinstance(dataset := loaders[0].dataset, IterableDataset):
             in_turn = _has_one_order(self._loader, self._world_size)
+            shuffles = in_turn and type(samplers_of(self._loader)[-1]) is RandomSampler
+            in_turn = in_turn and (self._order is not None or not shuffles)
             samples = sum(size_of(one.dataset) or 0 for one in loaders[:1])
-            return {"in_turn": in_turn, "samples": samples, "stream_batch": 0}
+            return {"in_turn": in_turn, "shuffles": shuffles, "samples": samples, "stream_batch": 0}
         # Accelerate reads a stream on rank 0, or has each rank keep its batches of the whole.
         shared = self._world_size == 1 or type(dataset).__name__ == "IterableDatasetShard"
         in_turn = self.collective or (shared and not self._workers)
