@@ -179,10 +179,10 @@ def _ratios(
             if fitting:
                 nearest = min(fitting, key=lambda one: distance(after / before, [one]))
                 found.setdefault(nearest, []).append(after / before)
-    # A function may multiply by the world size itself.
+    # A function may multiply by the world size itself, which only its curve can show.
     arguments = (lengths[path] for path in changed if path[0] == _ARGUMENTS)
     if found and any(math.isclose(after, before * resize.growth) for before, after in arguments):
-        found = {one: [one] for one in expected} | found
+        found |= {one: [one] for one in expected if one not in found}
 
     def error(ratio: float) -> float:
         return round(distance(ratio, expected), 9)
