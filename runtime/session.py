@@ -390,9 +390,14 @@ class Session:
 
     @property
     def batch_index(self) -> int:
-        """Batches completed in this epoch; inside a step that is the index of its batch."""
+        """Batches completed in this epoch; inside a step that is the index of its batch.
+
+        After a resize, it counts the epoch's used samples in batches of the new size.
+        """
         ahead = 1 if self._batches is None else 1 + self._batches.left
-        return self._position.data.index - ahead * (self._lifecycle.stage is Stage.IN_STEP)
+        data = self._position.data
+        done = data.index_at_this_size if self._run.sizes.size.resized else data.index
+        return done - ahead * (self._lifecycle.stage is Stage.IN_STEP)
 
     @property
     def state(self) -> dict[str, Any]:

@@ -45,10 +45,11 @@ def jump(rates: _Rates, growth: float) -> tuple[float, float] | None:
     """The rates before and after a jump in any group.  Until there are :data:`UPDATES` of them,
     a fast schedule looks like a jump too."""
     for group in _groups(rates):
-        slope = max((abs(b - a) for a, b in pairwise(group[_SUSPECTS:])), default=0.0)
-        # One update of the saved size may have covered several of the new one.
-        allowed = slope * (2 + max(growth, 1 / growth))
+        slope = max((b - a for a, b in pairwise(group[_SUSPECTS:])), key=abs, default=0.0)
         for before, after in pairwise(group[: _SUSPECTS + 1]):
+            allowed = abs(slope)
+            if (after - before) * slope > 0:  # an earlier update may have covered several new ones
+                allowed *= 1 + max(1, 1 / growth)
             if not abs(after - before) <= max(allowed, _JUMP * max(abs(before), abs(after))):
                 return before, after
     return None

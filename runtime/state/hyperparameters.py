@@ -48,6 +48,7 @@ class Hyperparameters:
     """The script's settings of its optimizers and learning-rate schedulers."""
 
     def __init__(self, optimizers: Mapping[str, Optimizer], objects: Mapping[str, Any]) -> None:
+        self._optimizers = optimizers
         self._schedules = schedules = {
             n: Schedule(o, optimizers)
             for n, o in objects.items()
@@ -122,10 +123,14 @@ class Hyperparameters:
             if one.is_torchs or (one.functions and is_on_curve(one, small["objects"][name]))
         ]
 
-    def follows_schedule(self, optimizer: str) -> bool:
-        """Whether its rates come from a scheduler that has kept its curve over the resize."""
-        own = (one for one in self._continuous if one.optimizer_name == optimizer)
-        return any(one.has_set_rates() for one in own)
+    def live_groups(self) -> list[list[dict[str, Any]]]:
+        """Each optimizer's parameter groups, also of those inside a framework's."""
+        return [one.param_groups for one in self._optimizers.values()]
+
+    def follows_schedules(self) -> bool:
+        """Whether all rates come from schedulers that have kept their curves over the resize."""
+        scheduled = {one.optimizer_name for one in self._continuous if one.has_set_rates()}
+        return scheduled >= self._optimizers.keys()
 
     def is_scheduler(self, value: object) -> bool:
         """Whether ``value`` is a registered scheduler."""

@@ -19,6 +19,7 @@ from ftrain.runtime.state.comm_hooks import HookStates
 from ftrain.runtime.state.compiled_shapes import SHAPES
 from ftrain.runtime.state.data.dataset_watch import DatasetWatch
 from ftrain.runtime.state.data.position import DataPosition
+from ftrain.runtime.state.data.wrapped import known_batches
 from ftrain.runtime.state.ddp import Layouts
 from ftrain.runtime.state.imported import IMPORTED, telling
 from ftrain.runtime.state.kept import KEPT
@@ -61,6 +62,7 @@ class RunState:
         self.total_steps = total_steps
         self.total_updates = total_updates
         self.sizes = history.SizeHistory(training.world_size, (total_steps, total_updates))
+        self.sizes.change(epoch_batches=known_batches(data.data))
         self.loss = loss or LossWatch(0)  # each generation has its own
         self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
         self.restored_spikes: Mapping[str, Any] = {}

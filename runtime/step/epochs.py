@@ -43,6 +43,8 @@ class EpochLoop:
         self._ended: tuple[int, float, tuple[int, ...]] | None = None  # step, time, write counts
         self._run = lifecycle.run
         self._count = count
+        if count is not None and self._run.has_limit:
+            self._count = self._run.sizes.epochs(int(count))
         self._first_step = 0  # of the current epoch in this process
         self._rewind: Rewind | None = None  # while an epoch is re-entered
 

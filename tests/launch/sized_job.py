@@ -19,6 +19,14 @@ RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 SAMPLES, BATCH, BASE = int(os.environ.get("SAMPLES", "48")), 2, 0.01
 EPOCHS, ACCUMULATE = int(os.environ.get("EPOCHS", "4")), int(os.environ.get("ACCUMULATE", "1"))
 
+SCHEDULE = dict.fromkeys(("warmup_max_lr", "warmup_num_steps", "total_num_steps"), "auto")
+DEEPSPEED = {
+    "train_micro_batch_size_per_gpu": "auto",
+    "zero_optimization": {"stage": 2},
+    "optimizer": {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}},
+    "scheduler": {"type": "WarmupDecayLR", "params": SCHEDULE},
+}
+
 torch.manual_seed(0)
 x, y = torch.randn(SAMPLES, 4), torch.randn(SAMPLES, 1)
 network = torch.nn.Linear(4, 1)
@@ -54,14 +62,16 @@ def session_loop():
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total)
 
     def get_lr(step):
-        """The others are wrong after a shrink at a step beyond 12."""
+        """The last two are wrong after a shrink at a step beyond 12."""
+        if KIND == "by epoch":
+            return BASE * (1 - (session.epoch * len(loader) + session.batch_index) / total)
         if KIND == "jumps":
             return BASE * (1 - step / total)
         if KIND == "raises" and step > 12 * WORLD:
             raise ValueError("beyond the schedule")
         return BASE * max(0, 1 - step / (12 * WORLD))
 
-    total = total if KIND in ("session", "jumps") else 24
+    total = total if KIND in ("session", "jumps", "by epoch") else 24
     session = ftrain.Session(
         model=model, optimizer=optimizer, scheduler=scheduler, data=loader, total_steps=total
     )
@@ -74,6 +84,21 @@ def session_loop():
         optimizer.zero_grad()
         if scheduler is not None:
             scheduler.step()
+
+
+def own_batches():
+    """As in nanoGPT: a step is an update, with as many batches as keep the global one."""
+    import ftrain
+
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(network)
+    optimizer = torch.optim.SGD(model.parameters(), lr=BASE)
+    for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=30).steps():
+        for _ in range(4 // WORLD):
+            loss_of(model, torch.randint(SAMPLES, (BATCH,))).backward()
+        record(step, 0, optimizer)
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def accelerate():
@@ -132,6 +157,7 @@ def huggingface():
         save_strategy="no",
         report_to=[],
         disable_tqdm=True,
+        deepspeed=DEEPSPEED if "DEEPSPEED" in os.environ else None,
     )
     rows = [{"batch": sample} for sample in range(SAMPLES)]
     if "STREAM" in os.environ:
@@ -181,4 +207,5 @@ def lightning():
 
 
 loops = {"accelerate": accelerate, "huggingface": huggingface, "lightning": lightning}
+loops["own batches"] = own_batches
 loops.get(KIND, session_loop)()

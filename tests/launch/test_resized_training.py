@@ -125,6 +125,7 @@ def test_a_job_shrinks_grows_and_finishes_its_epochs(
         ("huggingface", {}),
         ("huggingface", {"MAX_STEPS": "48"}),  # that needs more epochs than Trainer counts on
         ("huggingface", {"MAX_STEPS": "48", "STREAM": "1", "SAMPLES": "500"}),
+        ("huggingface", {"DEEPSPEED": "1"}),
         ("lightning", {}),
     ],
 )
@@ -145,13 +146,29 @@ def test_new_launches_on_other_sizes_continue(tmp_path, warm_imports, kind, vari
                 assert launch.wait(200) == (75 if until else 0)
                 assert "the script changed" not in launch.shown
         require_one_decay(tmp_path, launch, slope=BASE / 45)
+    effects = (row for row in rows(launch.run_dir / "events.jsonl") if "batch_unit" in str(row))
+    assert [0 < one["data"]["lr"] <= one["data"]["lr_before"] for one in effects] == [True]
     if "STREAM" in variables:
         on_one_rank = [row["samples"] for row in updates(tmp_path) if row["world"] == 1]
         assert on_one_rank == sorted(on_one_rank)
-    if variables:
+    if "MAX_STEPS" in variables:
         assert len(updates(tmp_path)) == 48
     else:
         require_whole_epochs(tmp_path, 4, 48)
+
+
+@pytest.mark.end_to_end
+def test_a_rate_from_the_epoch_and_the_batch_index_does_not_jump(tmp_path):
+    with elastic(tmp_path, "by epoch") as launch:
+        assert launch.wait() == 0
+        require_one_decay(tmp_path, launch, slope=BASE / 48)
+
+
+@pytest.mark.end_to_end
+def test_the_batches_that_a_loop_accumulates_within_a_step_are_counted(tmp_path):
+    with elastic(tmp_path, "own batches") as launch:
+        assert launch.wait() == 0
+        assert "the global batch is 4 batches (was 4)" in launch.shown
 
 
 @pytest.mark.end_to_end

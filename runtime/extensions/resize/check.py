@@ -19,6 +19,7 @@ from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.resize import wording
+from ftrain.runtime.extensions.resize.passes import BackwardPasses
 from ftrain.runtime.state.resize.history import Check, Update, rates_of
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
@@ -41,10 +42,14 @@ class ResizeCheck(StepObserver):
         self._read_step = -1  # whose rates were read last
         self._scheduled = True  # all rates so far are from schedulers that have kept their curves
         self._pinned: VersionKey | None = None  # by this check
+        self._passes: BackwardPasses | None = None  # of a loop that fetches its own batches
 
     def loop_started(self) -> None:
         """Mute the events, unless there is a resize to check."""
         self._sizes.measure = guarded(RESIZE_CHECK)(self._measure)
+        data = self._run.data.data
+        if (data is None or type(data) is range) and not self._run.training.owner.is_trainer:
+            self._passes = BackwardPasses(self._lifecycle)
         if self._sizes.size.check is None:
             self._mute(*_EVENTS)
 
@@ -82,6 +87,8 @@ class ResizeCheck(StepObserver):
     def close(self) -> None:
         """Let go of the lifecycle."""
         self._sizes.measure = lambda: None
+        if self._passes is not None:
+            self._passes.close()
 
     def explain(self, error: BaseException) -> str:
         """See :func:`explain_failure`."""
@@ -101,19 +108,20 @@ class ResizeCheck(StepObserver):
         skips, run = self._lifecycle.skips, self._run
         if not skips.update_steps:
             return None
+        ranks = run.training.data_place[1]
+        if self._passes is not None:
+            return Update(skips.update_steps, self._passes.most * ranks)
         # An epoch's last update may be shorter.
         newest = (Skip(run.step - back, skips.update_steps) for back in (1, 2))
         batches = max(map(skips.batches_in, newest))
-        ranks = run.training.data_place[1]
         samples = max(skips.batch_samples() * run.data.uncounted_ranks, ranks)
         return Update(skips.update_steps, batches * samples, in_samples=samples > ranks)
 
     def _rates(self) -> tuple[float, ...]:
-        return rates_of(one.param_groups for one in self._run.training.optimizers.values())
+        return rates_of(self._run.training.hyperparameters.live_groups())
 
     def _follows_schedules(self) -> bool:
-        training = self._run.training
-        return all(map(training.hyperparameters.follows_schedule, training.optimizers))
+        return self._run.training.hyperparameters.follows_schedules()
 
     def _growth(self, check: Check) -> float:
         return self._run.training.world_size / check.ranks_before

@@ -418,6 +418,11 @@ class DataPosition:
         return False
 
     @property
+    def index_at_this_size(self) -> int:
+        """:attr:`offset`, but above 0 if the epoch had begun before a resize."""
+        return max(self.offset, 1) if self._stretch.since > 0 else self.index
+
+    @property
     def offset(self) -> int:
         """Batches of this epoch that are done.  Unlike ``index``, it follows a resharding."""
         stretch = self._stretch

@@ -323,6 +323,17 @@ def samplers_of(loader: Any) -> list[Any]:
     return found
 
 
+def known_batches(data: Any) -> int:
+    """A loader's length if only torch's and Accelerate's samplers decide that, and else 0.
+
+    Another sampler may take long to count, or draw random numbers.
+    """
+    if not isinstance(data, DataLoader) or size_of(data.dataset) is None:
+        return 0
+    modules = (type(one).__module__ for one in samplers_of(data))
+    return len(data) if all(one.startswith(("torch.", "accelerate.")) for one in modules) else 0
+
+
 def _has_one_order(loader: Any, world_size: int) -> bool:
     """Whether the ranks take turns in an order of the samples that does not depend on them."""
     if loader is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace as changed
 from numbers import Real
 from typing import Any
 
@@ -47,6 +48,8 @@ class Size(msgspec.Struct, frozen=True):
     limits: tuple[float | None, float | None] = None, None  # as the script gives them
     shifts: tuple[int, int] = 0, 0
     epoch_steps: int = 0  # of a trainer whose limit is in epochs
+    epoch_batches: int = 0  # of a Session's loader; 0: unknown
+    epochs: tuple[int, int] = 0, 0  # that the script gives to ``epochs()``, and that it gets
     update: Update = Update()
     check: Check | None = None
     pinned: tuple[tuple[int, int], ...] = ()  # the checkpoints that were kept for a jump
@@ -88,10 +91,12 @@ class SizeHistory:
         )
         self.resize = None
         if ranks_before != self._ranks:
-            resize = SizeChange(self._ranks / ranks_before, in_launch)
             done = own_step, small.get("updates") or 0
+            resize = SizeChange(self._ranks / ranks_before, in_launch, updates=done[1])
+            if before.epoch_batches and self.size.epoch_batches:
+                resize = changed(resize, batches=self.size.epoch_batches / before.epoch_batches)
             shifts, stretch = self._shifted(replace(before, shifts=shifts), done, resize)
-            self.resize = SizeChange(resize.growth, in_launch, stretch, done[1])
+            self.resize = changed(resize, stretch=stretch)
             check = Check(
                 step=small["step"],
                 ranks_before=ranks_before,
@@ -101,7 +106,20 @@ class SizeHistory:
                 returns=check is not None and check.ranks_before == self._ranks,
             )
         self.change(shifts=shifts, update=before.update, check=check, pinned=before.pinned)
-        self.change(resized=before.resized or self.resize is not None)
+        self.change(resized=before.resized or self.resize is not None, epochs=before.epochs)
+
+    def epochs(self, count: int) -> int:
+        """The epochs for a run that has a limit, and whose script asks for ``count``.
+
+        A script may compute those from the limit, as if all had this size.  After a shrink they
+        would then end the run early.
+        """
+        given, needed = self.size.epochs
+        resize = self.resize
+        follows = resize is not None and resize.explains(given, count, resize.growth)
+        needed = max(needed, count) if count == given or follows else count
+        self.change(epochs=(count, needed))
+        return needed
 
     def _shifted(
         self, before: Size, done: tuple[int, int], resize: SizeChange
@@ -115,7 +133,11 @@ class SizeHistory:
                 continue
             # A run that had ended, and is launched with a higher limit, is meant to go on.
             may_follow = old and (resize.in_launch or done[at] < old + shifts[at])
-            if old and may_follow and resize.explains(old, new, 1 / resize.growth):
+            if (
+                old
+                and may_follow
+                and any(resize.explains(old, new, r) for r in resize.epoch_ratios)
+            ):
                 lengths[at] = old, new
             else:
                 is_edited = True

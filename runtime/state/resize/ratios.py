@@ -24,6 +24,15 @@ class SizeChange:
     in_launch: bool = False
     stretch: float | None = None
     updates: int = 0  # that the run has had
+    batches: float | None = None  # in an epoch, over those at the saved size
+
+    @property
+    def epoch_ratios(self) -> list[float]:
+        """The factors by which a number of epochs may have become longer, in steps."""
+        nominal = 1 / self.growth
+        if self.batches is None or not nominal / 1.5 < self.batches < nominal * 1.5:
+            return [nominal]  # the data or the batch size has changed too
+        return [nominal, self.batches]
 
     def explains(self, before: float, after: float, ratio: float) -> bool:
         """Whether a number of steps has been multiplied by ``ratio``, and then rounded."""
@@ -51,7 +60,7 @@ class SizeChange:
 
         ``per_process``: each update steps the scheduler once for each rank, as Accelerate does.
         """
-        ratios = [1.0, 1 / self.growth if self.stretch is None else self.stretch]
+        ratios = [1.0, *(self.epoch_ratios if self.stretch is None else [self.stretch])]
         if per_process or self.in_launch:
             ratios += [ratio * self.growth for ratio in ratios]
         return ratios

@@ -89,7 +89,17 @@ def stretch(
         for path in changed
         if path in after
     }
-    _edit(saved, old.state, own, ratio, resize)
+    # A warm-up's increase in each step, as timm keeps it.
+    slopes = {path for path in shared if before[path] != after[path] and _counts_steps(path)}
+    slopes = {path for path in slopes - changed if path[0] != _ARGUMENTS}
+    if position is None and not _counters(saved, old.state):  # the script passes it a position
+        for path in (path for path in own if path[0] != _ARGUMENTS):
+            _at(saved, path[:-1])[path[-1]] = after[path]
+    else:
+        _edit(saved, old.state, own, ratio, resize)
+    for path in slopes:
+        _at(saved, path[:-1])[path[-1]] /= ratio
+    changed |= slopes
     arguments = {path[1] for path in changed if path[0] == _ARGUMENTS}
     result = Stretched({path for path in changed if path[0] != _ARGUMENTS}, arguments)
     if schedule.functions and position is not None:
@@ -166,7 +176,7 @@ def _ratios(
     The length is the largest number, or its sum with others, as of a decay and its warm-up.
     """
     largest, *others = sorted(lengths, key=lambda path: -lengths[path][0])
-    sized = [resize.growth, 1 / resize.growth, *(one for one in expected if one != 1)]
+    sized = [resize.growth, *resize.epoch_ratios, *(one for one in expected if one != 1)]
     edited = {p for p in changed if not any(resize.explains(*lengths[p], one) for one in sized)}
     found: dict[float, list[float]] = {}  # by the expected ratio that they are nearest to
     for count in range(3):
@@ -278,8 +288,7 @@ def _edit(
     lag = 0 if is_exact else 1
     at_start = dict(_numbers(_as_dict(initial), ()))
     numbers = dict(_numbers(_as_dict(saved), ()))
-    counters = [p for p, v in numbers.items() if type(v) is int and v > at_start.get(p, v)]
-    counters = [path for path in counters if path[-1] != "T_i"]  # the length of the present cycle
+    counters = _counters(saved, initial)
     furthest = max(counters, key=numbers.__getitem__, default=None)
     edited = {}
     for path, value in numbers.items():
@@ -292,6 +301,16 @@ def _edit(
     _keep_phases(saved, numbers, edited, ratio)
     for path, value in edited.items():
         _at(saved, path[:-1])[path[-1]] = value
+
+
+def _counters(saved: Any, initial: Any) -> list[Path]:
+    """The integers that have grown, apart from the length of the present cycle."""
+    at_start = dict(_numbers(_as_dict(initial), ()))
+    return [
+        path
+        for path, value in _numbers(_as_dict(saved), ())
+        if type(value) is int and value > at_start.get(path, value) and path[-1] != "T_i"
+    ]
 
 
 def _longer(length: float, ratio: float) -> float:

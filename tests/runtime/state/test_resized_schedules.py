@@ -290,6 +290,50 @@ def test_a_fixed_schedule_in_a_run_that_gets_longer_is_reported(updates, warns):
     assert ("scheduler.T_max is the same, so the schedule" in "".join(second.notes)) == warns
 
 
+class Positioned:
+    """Like timm's schedulers: the script passes the position, and all attributes are saved."""
+
+    def __init__(self, optimizer, t_initial, warmup_t):
+        self.optimizer, self.t_initial, self.warmup_t = optimizer, t_initial, warmup_t
+        self.warmup_steps = [BASE / warmup_t]
+
+    def state_dict(self):
+        return {key: value for key, value in vars(self).items() if key != "optimizer"}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+@pytest.mark.parametrize("warmup", [share, fixed])
+def test_a_scheduler_without_a_position_gets_the_scripts_settings(warmup):
+    def start(ranks):
+        return Rank(ranks, lambda o: Positioned(o, WORK // ranks, warmup(WORK // ranks)))
+
+    second = start(1).resume(start(2), in_launch=False)
+    assert (second.scheduler.state_dict(), second.notes) == (start(1).scheduler.state_dict(), [])
+
+
+def test_short_epochs_are_no_edit_although_they_are_rounded():
+    def start(ranks, batches):
+        rank = Rank(ranks, cosine(4 * batches), steps=4 * batches)
+        rank.run.sizes.change(epoch_batches=batches)
+        return rank
+
+    first = start(2, 8)
+    first.train(16)
+    second = start(3, 6).resume(first, in_launch=False)
+    assert (len(second.train()), second.scheduler.T_max, second.notes) == (12, 24, [])
+
+
+def test_epochs_that_are_computed_from_the_limit_do_not_end_the_run_early():
+    rank, granted = None, []
+    for ranks, epochs in ((2, 3), (1, 2), (1, 2), (4, 6), (4, 5)):  # the last is an edit
+        new = Rank(ranks, cosine(30), steps=30)
+        rank = new.resume(rank) if rank else new
+        granted.append(rank.run.sizes.epochs(epochs))
+    assert granted == [3, 3, 3, 6, 5]
+
+
 def test_deepspeeds_schedule_continues():
     from deepspeed.runtime.lr_schedules import WarmupDecayLR
 
