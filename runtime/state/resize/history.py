@@ -133,11 +133,8 @@ class SizeHistory:
                 continue
             # A run that had ended, and is launched with a higher limit, is meant to go on.
             may_follow = old and (resize.in_launch or done[at] < old + shifts[at])
-            if (
-                old
-                and may_follow
-                and any(resize.explains(old, new, r) for r in resize.epoch_ratios)
-            ):
+            ratios = resize.epoch_ratios if may_follow else []
+            if old and any(resize.explains(old, new, ratio) for ratio in ratios):
                 lengths[at] = old, new
             else:
                 is_edited = True
