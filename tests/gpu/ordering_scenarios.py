@@ -26,6 +26,7 @@ from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.formats.codec import Item, decode_tree
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.comms.errors import SkipError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.extensions.numerics.overflows import OverflowObserver
@@ -33,9 +34,13 @@ from ftrain.runtime.extensions.replicas.marks import Marks
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
 from ftrain.runtime.integrations.deepspeed.shot import Room, Shot
 from ftrain.runtime.integrations.deepspeed.tree import Folder
+from ftrain.runtime.state.data.position import open_data
 from ftrain.runtime.state.loss_scale import ScaledUpdate
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.monitor.late_records import LateRecords
 from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.skipped import frozen
 
 GPU = torch.device("cuda", 0)
 CHUNK_BYTES = 64 * 1024
@@ -405,3 +410,22 @@ def last_overflow_is_read_once_it_has_arrived(delay_s):
     observer.numerics_error(last=True, stopping=False)
     assert observer._streak is not None
     assert observer._streak.lowest_scale == number
+
+
+def skipped_step_waits_for_its_digest(delay_s):
+    model = torch.nn.ParameterList([filled()])
+    training = TrainingState(
+        {"model": model}, {"optimizer": torch.optim.SGD(model.parameters())}, {}, 0
+    )
+    run = RunState(training, open_data(None, None, 0), None)
+    state = frozen.FrozenState(run, lambda: None, accumulating=False)
+
+    def late_digest(tensors, start=frozen.start_digest):
+        busy(delay_s)
+        return start(tensors)
+
+    with mock.patch.object(frozen, "start_digest", late_digest):
+        try:
+            state.restore()
+        except SkipError as error:
+            raise AssertionError("nothing has changed") from error

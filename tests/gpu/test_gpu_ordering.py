@@ -50,6 +50,7 @@ NEEDED_BY = {
     "chunk_copier fill_missing synchronize": s.survivor_hashes_what_has_arrived,
     "device hold_back wait_event": s.copy_follows_the_optimizer,
     "device synchronize synchronize": s.optimizer_and_hashes_follow_the_copy,
+    "frozen restore synchronize": s.skipped_step_waits_for_its_digest,
     "gpu_streams behind hold_back": s.copy_follows_the_optimizer,
     "gpu_streams close synchronize": s.closed_streams_are_idle,
     "gpu_streams launch behind": s.copy_follows_the_optimizer,

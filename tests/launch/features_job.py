@@ -78,6 +78,7 @@ def break_the_set_up():
     plant("runtime.extensions.experiment.weights:_note_loaded")
     assert not torch.nn.Identity().load_state_dict({}).missing_keys
     plant("runtime.state.data.worker_signals:_block")
+    plant("runtime.extensions.resize.check:Update")
     plant("runtime.extensions.fast_restart.initial_weights.record:Record.add")
 
 

@@ -354,7 +354,7 @@ BACKWARD = Feature(
     "the non-finite check and audits",
     ("torch._subclasses.fake_tensor:is_fake",),
     changes="`torch.autograd.backward`, to see the loss. It is left alone while `spikes`, "
-    "`nan_origin` and audits are off",
+    "`nan_origin`, `resize_check` and audits are off",
 )
 ATTACH = Feature(
     "ftrain.attach()",

@@ -47,7 +47,7 @@ class Resize:
 
 def may_be_split(small: Mapping[str, Any]) -> bool:
     """Whether the script of a saved state may have split a Session's data by itself."""
-    state = small["data"]
+    state = small.get("data", {})
     if "dealt" not in state or state.get("old_epoch", True):  # version 0.1.0 recorded too little
         return False
     has_data = state.get("began") is not None or "samples" in small.get("dataset", {})
