@@ -84,6 +84,18 @@ class ResizeCheck(StepObserver):
         if check is not None and self._read_step >= 0:
             self._report(check)
 
+    def loop_left(self) -> None:
+        """Warn if the loop has ended at the script's limit, which growth has moved further."""
+        run, size = self._run, self._sizes.size
+        if run.finished or run.training.owner.is_trainer or not self._lifecycle.optimizer_steps:
+            return
+        counts = ("step", run.own_step), ("update", run.updates or 0)
+        for (unit, done), limit, shift in zip(counts, size.limits, size.shifts, strict=True):
+            if limit is None or shift <= 0 or done < limit:
+                continue
+            if done <= limit + 1 or self._lifecycle.optimizer_steps == 1:  # at its first test
+                self._lifecycle.warn(wording.early_end(unit, done, int(limit) + shift))
+
     def close(self) -> None:
         """Let go of the lifecycle."""
         self._sizes.measure = lambda: None

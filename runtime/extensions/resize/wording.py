@@ -33,6 +33,14 @@ def jump_warning(line: str, remedy: str, kept: int | None) -> str:
     )
 
 
+def early_end(unit: str, done: int, end: int) -> str:
+    """The warning for a loop that was left at the script's own limit."""
+    return (
+        f"warning: the loop was left at {unit} {done}, but after the resize the run ends at {unit} "
+        f"{end}. If the script tests its limit itself, remove that test and launch again"
+    )
+
+
 def remedy(before: Update, after: Update, *, constant_batch: bool) -> str:
     """The likely cause of a jump, and what helps."""
     if before.steps and after.steps and before.steps != after.steps:

@@ -445,3 +445,21 @@ def test_one_cycle_keeps_its_last_rate_in_steps_that_a_resize_has_added(tmp_path
             optimizer.step()
             scheduler.step()
     assert (rates[9:] == [min(rates)] * 4) == resized
+
+
+@pytest.mark.parametrize(("last", "warns"), [(4, False), (10, True), (None, False)])
+def test_a_loop_that_tests_a_moved_limit_itself_gets_a_warning(tmp_path, capsys, last, warns):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    config = [f"launch.run_dir={tmp_path}"]
+    with ftrain.Session(
+        model=model, optimizer=optimizer, total_updates=10, config=config
+    ) as session:
+        session._run.sizes.change(shifts=(0, 5))
+        session._run.total_updates += 5
+        for _ in session.steps():
+            optimizer.step()
+            if session.updates == last:
+                break
+    said = "left at update 10, but after the resize the run ends at update 15"
+    assert (said in capsys.readouterr().err) == warns
