@@ -368,9 +368,8 @@ class StepDriver:
     @property
     def moved_limit(self) -> int | None:
         """The step at which the trainer has to end, if a resize has moved that from its limit."""
-        size = self.lifecycle.run.sizes.size
-        limit = size.limits[0]
-        return int(limit) + size.shifts[0] if limit is not None and size.shifts[0] else None
+        moved = self.lifecycle.run.sizes.size.moved_limits()
+        return moved["step"][1] if "step" in moved else None
 
     def end_at(self, step: int) -> None:
         """After a resize, the trainer's epochs end with ``step``."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
-from numbers import Real
 from typing import Any
 
 import torch
@@ -18,8 +17,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
+from ftrain.runtime.state.resize.history import rates_of
 from ftrain.runtime.state.resize.ratios import SizeChange
-from ftrain.runtime.state.resize.stretching import Settings, is_on_curve, stretch
+from ftrain.runtime.state.resize.stretching import Settings, is_on_curve, stretch, value_at
 from ftrain.runtime.state.schedules import Curve, Schedule
 
 _PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "param_names"})
@@ -166,11 +166,13 @@ class Hyperparameters:
                 )
             followed = [("objects", name, *path) for path in result.followed]
             followed += [("functions", name, argument) for argument in result.arguments]
-            for change in list(changes):
-                path = change[0]
+            remaining = []
+            for path, saved, now in changes:
                 if any(one[: len(path)] == path for one in followed):
-                    _at(old, path[:-1])[path[-1]] = change[2]
-                    changes = [one for one in changes if one is not change]
+                    value_at(old, path[:-1])[path[-1]] = now  # so that no later restore finds it
+                else:
+                    remaining.append((path, saved, now))
+            changes = remaining
         return changes
 
     def _replaced(
@@ -246,7 +248,7 @@ def _inferred(small: Mapping[str, Any], new: dict[str, Any], override: bool) -> 
             small["objects"].get(name, {}), new["objects"][name], ()
         ):
             if path[-1:] == ("base_lrs",):
-                _at(scheduler, path[:-1])["base_lrs"] = saved
+                value_at(scheduler, path[:-1])["base_lrs"] = saved
     return old
 
 
@@ -263,15 +265,9 @@ def _differences(old: Any, new: Any, path: _Path) -> Iterator[tuple[_Path, Any, 
         yield path, old, new
 
 
-def _at(tree: Any, path: _Path) -> Any:
-    for step in path:
-        tree = tree[step]
-    return tree
-
-
 def _apply(small: Mapping[str, Any], path: _Path, before: Any, after: Any) -> None:
     """Set a new value.  A learning rate keeps the factor that its schedule has reached."""
-    holder, key = _at(small, path[:-1]), path[-1]
+    holder, key = value_at(small, path[:-1]), path[-1]
     if key in ("lr", "initial_lr") and "lr" in holder:
         holder["lr"] = _scaled(holder["lr"], before, after)
     if key == "base_lrs":
@@ -345,6 +341,5 @@ def _message(
 
 
 def _rates(groups: Mapping[str, Any]) -> str:
-    found = (group.get("lr") for one in groups.values() for group in one)
-    rates = {f"{float(rate):.6g}": None for rate in found if isinstance(rate, Real | torch.Tensor)}
+    rates = {f"{rate:.6g}": None for rate in rates_of(groups.values())}
     return f"learning rate {', '.join(list(rates)[:_SHOWN]) or 'None'}"

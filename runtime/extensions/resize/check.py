@@ -47,8 +47,7 @@ class ResizeCheck(StepObserver):
     def loop_started(self) -> None:
         """Mute the events, unless there is a resize to check."""
         self._sizes.measure = guarded(RESIZE_CHECK)(self._measure)
-        data = self._run.data.data
-        if (data is None or type(data) is range) and not self._run.training.owner.is_trainer:
+        if not (self._run.data.has_batches or self._run.training.owner.is_trainer):
             self._passes = BackwardPasses(self._lifecycle)
         if self._sizes.size.check is None:
             self._mute(*_EVENTS)
@@ -86,15 +85,16 @@ class ResizeCheck(StepObserver):
 
     def loop_left(self) -> None:
         """Warn if the loop has ended at the script's limit, which growth has moved further."""
-        run, size = self._run, self._sizes.size
+        run = self._run
         if run.finished or run.training.owner.is_trainer or not self._lifecycle.optimizer_steps:
             return
-        counts = ("step", run.own_step), ("update", run.updates or 0)
-        for (unit, done), limit, shift in zip(counts, size.limits, size.shifts, strict=True):
-            if limit is None or shift <= 0 or done < limit:
+        counts = {"step": run.own_step, "update": run.updates or 0}
+        for unit, (limit, end) in self._sizes.size.moved_limits().items():
+            done = counts[unit]
+            if not limit <= done < end:
                 continue
             if done <= limit + 1 or self._lifecycle.optimizer_steps == 1:  # at its first test
-                self._lifecycle.warn(wording.early_end(unit, done, int(limit) + shift))
+                self._lifecycle.warn(wording.early_end(unit, done, end))
 
     def close(self) -> None:
         """Let go of the lifecycle."""
@@ -108,11 +108,13 @@ class ResizeCheck(StepObserver):
         if check is None or not self._can_fail(check):
             return ""
         is_scheduler = self._run.training.hyperparameters.is_scheduler
-        for frame, _ in traceback.walk_tb(error.__traceback__):
-            owner = frame.f_locals.get("self")
-            if is_scheduler(owner) or _COMPUTES_RATE.search(frame.f_code.co_name):
-                return f"the schedule fails after the resize. {self._remedy(check)}"
-        return ""
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        in_scheduler = any(is_scheduler(frame.f_locals.get("self")) for frame in frames)
+        # Only the function that has raised: one around the whole loop may have such a name too.
+        in_function = any(_COMPUTES_RATE.search(frame.f_code.co_name) for frame in frames[-1:])
+        if not (in_scheduler or in_function):
+            return ""
+        return f"the schedule fails after the resize. {self._remedy(check)}"
 
     # ---- observing
 
@@ -196,11 +198,8 @@ class ResizeCheck(StepObserver):
             note(text)
 
     def _moved_limit(self) -> str:
-        size = self._sizes.size
-        for unit, limit, shift in zip(("step", "update"), size.limits, size.shifts, strict=True):
-            if limit is not None and shift:
-                return f"the run now ends at {unit} {int(limit) + shift}"
-        return ""
+        moved = self._sizes.size.moved_limits().items()
+        return next((f"the run now ends at {unit} {end}" for unit, (_, end) in moved), "")
 
     # ---- the checkpoint from before the resize
 

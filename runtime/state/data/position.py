@@ -406,6 +406,11 @@ class DataPosition:
         return _batch_size(self.data) * self._place[1]
 
     @property
+    def has_batches(self) -> bool:
+        """Whether the Session draws the loop's batches.  A range only counts the steps."""
+        return self.data is not None and type(self.data) is not range
+
+    @property
     def uncounted_ranks(self) -> int:
         """The ranks that each draw a :meth:`group_batch`, if no sampler shards the data."""
         return 1

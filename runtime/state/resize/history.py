@@ -54,6 +54,15 @@ class Size(msgspec.Struct, frozen=True):
     check: Check | None = None
     pinned: tuple[tuple[int, int], ...] = ()  # the checkpoints that were kept for a jump
 
+    def moved_limits(self) -> dict[str, tuple[int, int]]:
+        """For "step" and "update", if that limit has moved: the script's, and where it is now."""
+        found = zip(("step", "update"), self.limits, self.shifts, strict=True)
+        return {
+            unit: (int(limit), int(limit) + shift)
+            for unit, limit, shift in found
+            if limit is not None and shift
+        }
+
 
 class SizeHistory:
     """Created before the restore, with the script's ``total_steps`` and ``total_updates``."""

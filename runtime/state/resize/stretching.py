@@ -94,11 +94,11 @@ def stretch(
     slopes = {path for path in slopes - changed if path[0] != _ARGUMENTS}
     if position is None and not _counters(saved, old.state):  # the script passes it a position
         for path in (path for path in own if path[0] != _ARGUMENTS):
-            _at(saved, path[:-1])[path[-1]] = after[path]
+            value_at(saved, path[:-1])[path[-1]] = after[path]
     else:
         _edit(saved, old.state, own, ratio, resize)
     for path in slopes:
-        _at(saved, path[:-1])[path[-1]] /= ratio
+        value_at(saved, path[:-1])[path[-1]] /= ratio
     changed |= slopes
     arguments = {path[1] for path in changed if path[0] == _ARGUMENTS}
     result = Stretched({path for path in changed if path[0] != _ARGUMENTS}, arguments)
@@ -300,7 +300,7 @@ def _edit(
             edited[path] = value ** (1 / ratio) if path[-1] == "gamma" else _longer(value, ratio)
     _keep_phases(saved, numbers, edited, ratio)
     for path, value in edited.items():
-        _at(saved, path[:-1])[path[-1]] = value
+        value_at(saved, path[:-1])[path[-1]] = value
 
 
 def _counters(saved: Any, initial: Any) -> list[Path]:
@@ -320,7 +320,7 @@ def _longer(length: float, ratio: float) -> float:
 def _keep_phases(saved: Any, before: _Numbers, edited: _Numbers, ratio: float) -> None:
     """Rounding must not move the position across a milestone, which would repeat or omit it."""
     for path in [path for path in edited if path[-1] == "last_epoch"]:
-        state, size = _at(saved, path[:-1]), (*path[:-1], "step_size")
+        state, size = value_at(saved, path[:-1]), (*path[:-1], "step_size")
         old = before[path]
         if size in edited and old > 0:  # StepLR
             began = old // before[size] * edited[size]
@@ -348,7 +348,8 @@ def _as_dict(state: Any) -> dict[Any, Any]:
     return dict(state) if isinstance(state, Mapping) else {}
 
 
-def _at(tree: Any, path: Path) -> Any:
+def value_at(tree: Any, path: Path) -> Any:
+    """What ``path`` leads to in nested dicts and lists."""
     for part in path:
         tree = tree[part]
     return tree

@@ -51,11 +51,6 @@ class DryRuns:
         self._skipped_input = ""  # in the first step of the newest skipped update
         self._updated = True  # the newest skipped step has ended an update
 
-    @property
-    def _has_data(self) -> bool:
-        """Whether this rank's Session draws the batches.  A range only counts the steps."""
-        return self._run.data.data is not None and type(self._run.data.data) is not range
-
     def is_needed(self) -> bool:
         """Whether the body has to run in the current step, which is skipped.  A collective."""
         lifecycle, run = self._lifecycle, self._run
@@ -64,7 +59,7 @@ class DryRuns:
         if self._fetches is None:
             # One rank may have the data, and send it to others.
             with lifecycle.in_phase(Phase.UNTRACKED):
-                self._fetches = Agreement().everyone(not self._has_data)
+                self._fetches = Agreement().everyone(not self._run.data.has_batches)
         return self._fetches
 
     def begin(self) -> None:
@@ -74,7 +69,9 @@ class DryRuns:
         if not lifecycle.skipping:
             _unfinished = None
             self._updated = True
-            if self._skipped_input or (lifecycle.skips.due(step + 1) and not self._has_data):
+            if self._skipped_input or (
+                lifecycle.skips.due(step + 1) and not self._run.data.has_batches
+            ):
                 self._watch_input(self._see_trained)
             return
         if self._updated:
