@@ -1,5 +1,7 @@
 """The table of end-to-end tests, the tiers, and their budgets of launches."""
 
+import ast
+import importlib.metadata
 import json
 import re
 import shutil
@@ -52,6 +54,40 @@ def test_the_table_has_no_mistyped_name():
         assert file.startswith("gpu/") == (tier == "gpu"), f"{test} can't be in the {tier} tier"
         needs_dev = matches(file, NEED_DEV_EXTRA)
         assert tier != "quick" or not needs_dev, f"{file} is in NEED_DEV_EXTRA: use the slow tier"
+
+
+def imported_with(file, seen):
+    """The packages that importing a file imports, also through the helpers in tests/."""
+    for node in ast.parse(file.read_text()).body:
+        modules = []
+        if isinstance(node, ast.Import):
+            modules = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            modules = [node.module]
+        for package in {module.partition(".")[0] for module in modules} - seen:
+            seen.add(package)
+            for helper in (file.with_name(f"{package}.py"), HERE / f"{package}.py"):
+                if helper.exists():
+                    imported_with(helper, seen)
+    return seen
+
+
+@pytest.mark.slow
+def test_the_quick_tier_imports_nothing_of_the_dev_extra():
+    """Where that extra is installed, the quick tier itself does not notice such an import."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    required = map(Requirement, project["optional-dependencies"]["dev"])
+    dev = {canonicalize_name(one.name) for one in required} - {"ftrain"}
+    packages = {
+        package
+        for package, distributions in importlib.metadata.packages_distributions().items()
+        if all(canonicalize_name(one) in dev for one in distributions)
+    }
+    assert "transformers" in packages
+    files = [file for file in FILES if not matches(file, ("gpu/*", *NEED_DEV_EXTRA))]
+    imports = {file: imported_with(HERE / file, set()) & packages for file in files}
+    found = {file: needed for file, needed in imports.items() if needed}
+    assert not found, "add these files to NEED_DEV_EXTRA in tests/tiers.py"
 
 
 def test_an_entry_names_its_cases_but_no_longer_name():

@@ -25,6 +25,7 @@ NEED_DEV_EXTRA = (
     "examples/*",
     "integrations/*",
     "pipeline/test_causal_lm.py",
+    "runtime/state/test_resized_schedules.py",
 )
 
 
