@@ -488,7 +488,8 @@ class StepLifecycle:
         self.skips.close_step()
         if self.skips.planned:
             self._dry_runs.end()
-            self.logged = {} if self._skipping else self.logged
+            if self._skipping:  # the body has logged the bad batch's values
+                self.logged = {}
         if self.discarding:
             self.stage, self.batch = Stage.BETWEEN_STEPS, None
             self.run.step += 1  # the script may step its optimizer in some steps only

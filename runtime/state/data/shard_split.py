@@ -79,9 +79,11 @@ class Shards:
         shard = new.shard_of[rank]
         strided = self._strided(shard, gather, position.shard_source)
         change = self._change()
+        not_found = self._probed and strided is None and not kept
         if not state["index"]:
-            unknown = self._probed and strided is None and not kept
-            return {}, "", change or f"may have changed: {_NOT_FOUND}" * unknown
+            if not_found and not change:
+                change = f"may have changed: {_NOT_FOUND}"
+            return {}, "", change
         with position.rehearsing(state) as layout:
             edits = {"dealt": replace(layout, since=state["index"]).record() | {"consumed": 0}}
         cause = (
@@ -89,7 +91,7 @@ class Shards:
             f"{len(new.keys)} now"
         )
         obstacle = "ftrain can't tell which samples the old ranks have used"
-        if self._probed and strided is None and not kept:
+        if not_found:
             obstacle = _NOT_FOUND
         repeats = sum(used) + max(new.lengths) * len(new.lengths) - new.total
         again = repeat_notice(repeats, f"{cause}. The epoch starts again: {obstacle}", bound=True)

@@ -227,11 +227,10 @@ class WrappedPosition(DataPosition):
         samples = 1  # for each one that is counted
         if own["stream_batch"] and own["stream_batch"] == then["stream_batch"]:
             # A framework may not tell a stream's batch size, so whole batches are counted.
-            consumed, samples = (
-                consumed // before.batch * now.batch,
-                own["stream_batch"] / now.batch,
-            )
-        step, layouts = now.world * now.batch * self.multiple, before.told_from(now)
+            consumed = consumed // before.batch * now.batch
+            samples = own["stream_batch"] / now.batch
+        step = now.world * now.batch * self.multiple
+        layouts = before.told_from(now)
         used = round(consumed * samples)
         split_again = is_split_again(then["samples"], before.world, own["samples"], now.world)
         # Far into a stream, to start again would cost more than the samples that it saves.

@@ -51,7 +51,7 @@ class Stretched:
     """The result of :func:`stretch`."""
 
     followed: set[Path] = field(default_factory=set)  # in the state: settings that are no edits
-    arguments: set[str] = field(default_factory=set)  # likewise
+    arguments: set[str] = field(default_factory=set)  # of the functions: those that are no edits
     curve: Curve | None = None  # to use instead of the script's functions, which would jump
     fixed_end: str = ""  # the setting that has stayed, so that the run's end has moved from it
 
