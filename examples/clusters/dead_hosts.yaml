@@ -37,12 +37,18 @@ spec:
       labels: {app: ftrain-dead-hosts}
     spec:
       serviceAccountName: ftrain-dead-hosts
-      securityContext: {runAsNonRoot: true, runAsUser: 65534}
+      securityContext: # with the container's, for the "restricted" Pod Security Standard
+        runAsNonRoot: true
+        runAsUser: 65534
+        seccompProfile: {type: RuntimeDefault}
       tolerations: # this pod may be on the dead host too
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 60}
       containers:
         - name: watch
           image: python:3.12-slim
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           command: [python, -u, -c]

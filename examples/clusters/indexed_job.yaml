@@ -4,8 +4,11 @@
 #   kubectl create secret generic ftrain --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply -f dead_hosts.yaml -f indexed_job.yaml
 #
-# With InfiniBand or RoCE, uncomment the three lines that end in "RDMA", and use your cluster's name
+# With InfiniBand or RoCE, uncomment the two lines that end in "RDMA", and use your cluster's name
 # for the device (kubectl describe node). Without them NCCL silently uses TCP on the pod network.
+#
+# The pods pass the "restricted" Pod Security Standard. RDMA needs locked memory: if `ulimit -l` in a
+# pod is not unlimited, uncomment the three lines that end in "MEMLOCK", which only "privileged" allows.
 apiVersion: v1
 kind: Service
 metadata:
@@ -59,6 +62,11 @@ spec:
           operator: Exists
           effect: NoExecute
           tolerationSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000 # a user who may write to the claim
+        runAsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
           image: registry.example.com/my-training:latest
@@ -79,7 +87,13 @@ spec:
               valueFrom:
                 secretKeyRef: {name: ftrain, key: secret}
             # - {name: NCCL_NET, value: IB} # fail if there is no RDMA
-          # securityContext: {capabilities: {add: [IPC_LOCK]}} # locked memory for RDMA
+          securityContext:
+            allowPrivilegeEscalation: false
+            # runAsNonRoot: false # MEMLOCK
+            # runAsUser: 0 # only root gets an added capability: MEMLOCK
+            capabilities:
+              drop: [ALL]
+              # add: [IPC_LOCK] # MEMLOCK
           resources:
             requests:
               cpu: "64" # no limit, which would throttle snapshots and data loading

@@ -31,8 +31,8 @@ OLDEST = "1.33"
 
 
 def documents(name):
-    """With the lines for RDMA uncommented."""
-    text = re.sub(r"(?m)^( +)# (.* RDMA)$", r"\1\2", (RECIPES / name).read_text())
+    """With the lines for RDMA and locked memory uncommented."""
+    text = re.sub(r"(?m)^( +)# (.* (RDMA|MEMLOCK))$", r"\1\2", (RECIPES / name).read_text())
     return list(yaml.safe_load_all(text))
 
 
@@ -96,7 +96,9 @@ def test_a_job_outlasts_the_back_off_and_ends_at_a_usage_error(manifest):
 @pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
 def test_the_commented_lines_give_the_container_rdma(manifest):
     (container,) = manifest()[0]["spec"]["template"]["spec"]["containers"]
-    assert container["securityContext"] == {"capabilities": {"add": ["IPC_LOCK"]}}
+    security = container["securityContext"]
+    assert security["capabilities"]["add"] == ["IPC_LOCK"]
+    assert (security["runAsUser"], security["runAsNonRoot"]) == (0, False)
     assert container["resources"]["limits"]["rdma/rdma_shared_device_a"] == "1"
     assert {"name": "NCCL_NET", "value": "IB"} in container["env"]
 
