@@ -30,6 +30,7 @@ SECRET_VARIABLE = "FTRAIN_SECRET"
 SECRET_CHARACTERS_MIN = 8
 ETCD_PASSWORD_VARIABLE = "FTRAIN_ETCD_PASSWORD"
 RACK_VARIABLE = "FTRAIN_RACK"
+JOB_ID_VARIABLE = "FTRAIN_JOB_ID"
 VERIFY_VARIABLE = "FTRAIN_VERIFY"
 NOTIFY_URL_VARIABLE = "FTRAIN_NOTIFY_URL"
 NOTIFY_FD_VARIABLE = "FTRAIN_NOTIFY_FD"
@@ -330,6 +331,11 @@ def user_threads() -> int:
 def rack_from_environment() -> str:
     """This node's failure domain, from ``FTRAIN_RACK``; "" if it is unset."""
     return os.environ.get(RACK_VARIABLE, "")
+
+
+def job_id_from_environment() -> str:
+    """The scheduler's id of this job, from ``FTRAIN_JOB_ID``; "" if it is unset."""
+    return os.environ.get(JOB_ID_VARIABLE, "")
 
 
 def relayed_outputs() -> set[int]:

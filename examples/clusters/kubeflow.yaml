@@ -42,10 +42,10 @@ spec:
                       operator: In
                       values: [75]
                   - action: FailJob
-                    onExitCodes: # a wrong command line or configuration, which a retry can't fix
+                    onExitCodes: # a wrong command line, or a bug that each restart repeats
                       containerName: node
                       operator: In
-                      values: [2]
+                      values: [2, 70]
               successPolicy: # don't wait for a replacement pod that came too late
                 rules:
                   - succeededIndexes: "0"
@@ -69,6 +69,9 @@ spec:
                   containers:
                     - name: node
                       env:
+                        - name: FTRAIN_JOB_ID # a pod that comes after the run's end exits with its code
+                          valueFrom:
+                            fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}
                         - name: FTRAIN_SECRET
                           valueFrom:
                             secretKeyRef: {name: ftrain, key: secret}

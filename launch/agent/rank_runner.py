@@ -605,12 +605,14 @@ class RankRunner:
     def _report_state_use(self, group: RankGroup, progress: Progress) -> None:
         """The ranks have resumed, or a program's next trainer is about to begin."""
         formation = group.formation
-        version = formation.restore.version
+        restore = formation.restore
+        version = restore.version
         if progress.resumed_offset >= 0 and not group.resumed and version:
             group.resumed = True
             if group.ranks[0].rank == 0 and not formation.restarts:
                 where = step_text(version.step, progress.resumed_offset)
-                self._coordinator.notify("info", f"ftrain: resumes at {where} from the checkpoint")
+                source = "the other nodes' memory" if restore.in_memory else "the checkpoint"
+                self._coordinator.notify("info", f"ftrain: resumes at {where} from {source}")
         if progress.keep is not None and progress.keep != group.keep:
             group.keep = keep = progress.keep
             self._coordinator.notify("save", "", step=keep.step + 1, epoch=keep.epoch)

@@ -17,6 +17,8 @@ from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.reporting.incidents import IncidentRecord, ResumeRecord
 from ftrain.recovery.protocol.restart_check import combined
 
+_INTERRUPTED = "another failure came first"
+
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
@@ -24,6 +26,7 @@ class _Waiting:
     record: IncidentRecord | None
     nodes: frozenset[int]
     resume: ResumeRecord | None = None  # in place of an incident
+    earlier: RestartCheck | None = None  # of an earlier restart that the restored state comes from
 
     @property
     def epoch(self) -> int:
@@ -49,6 +52,7 @@ class CheckedIncidents:
     ) -> None:
         self._path, self._launch, self._files, self._publish = path, launch, files, publish
         self._checks: dict[int, RestartCheck] = {}  # the newest of each node
+        self._replaced: dict[tuple[int, int], RestartCheck] = {}  # by epoch and node
         self._waiting: _Waiting | None = None
         with suppress(OSError, *BAD_INPUT):
             stored = msgspec.json.decode(path.read_bytes(), type=_Waiting)
@@ -57,11 +61,14 @@ class CheckedIncidents:
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
         """Every one of ``nodes`` has completed a step after this incident."""
-        self.flush("another failure came first")
+        self.flush(_INTERRUPTED)
         why = "" if record.restore.checks_values else record.restore.unchecked
         if not record.progress_known:
             why = "the script runs no ftrain.Session loop"
-        self._waiting = _Waiting(self._launch, record, frozenset(() if why else nodes))
+        earlier = None if why else self._earlier_result(record, len(nodes))
+        self._replaced.clear()
+        awaited = frozenset(() if why else nodes)
+        self._waiting = _Waiting(self._launch, record, awaited, earlier=earlier)
         if self._is_complete():
             self.flush(why)
         else:
@@ -79,6 +86,9 @@ class CheckedIncidents:
     def hear(self, report: NodeReport) -> None:
         """Take a node's report."""
         if report.check is not None:
+            before = self._checks.get(report.node)
+            if before is not None and before.epoch != report.check.epoch:
+                self._replaced[before.epoch, report.node] = before
             self._checks[report.node] = report.check
             if self._waiting is not None and self._is_complete():
                 self.flush("")
@@ -95,10 +105,30 @@ class CheckedIncidents:
             results.insert(0, missing)
         self._waiting = None
         if waiting.record is not None:
-            self._publish(replace(waiting.record, check=combined(results)))
+            check = combined(results)
+            if waiting.earlier is not None:
+                check = combined(
+                    [replace(one, conclusive=True) for one in (check, waiting.earlier)]
+                )
+            self._publish(replace(waiting.record, check=check))
         elif waiting.resume is not None and has_stepped:
             self._publish(replace(waiting.resume, check=combined(results)))
         self._files.submit(self._remove)
+
+    def _earlier_result(self, record: IncidentRecord, nodes: int) -> RestartCheck | None:
+        """The check of a restart that took steps, but failed before it had closed the incident.
+
+        The last restart compares only with that one's state, so it can't show what that one lost.
+        """
+        restored = record.restore.parent
+        if restored is None or restored.epoch <= record.epoch:
+            return None
+        known = self._replaced | {(one.epoch, node): one for node, one in self._checks.items()}
+        found = [one for (epoch, _), one in known.items() if epoch == restored.epoch]
+        if len(found) < nodes:
+            missing = CheckOutcome.UNCHECKED
+            found.insert(0, RestartCheck(restored.epoch, missing, _INTERRUPTED, conclusive=True))
+        return combined(found)
 
     def _results(self) -> list[RestartCheck]:
         assert self._waiting is not None

@@ -48,7 +48,12 @@ from ftrain.comms.membership.protocol.effects import (
 from ftrain.comms.membership.protocol.elastic import ElasticMembership
 from ftrain.comms.membership.protocol.leadership import LeaderGuard
 from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, MembershipHard
+from ftrain.comms.membership.protocol.records import (
+    EXIT_FAILED,
+    EXIT_FORCED,
+    MembershipHard,
+    failure_repeats,
+)
 from ftrain.comms.membership.protocol.roster import Disconnected
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
@@ -831,7 +836,8 @@ class Coordinator:
                 elif isinstance(message, Notice):
                     self._on_notice(message, node)
                 elif isinstance(message, LastStepAge):
-                    if self._machine.phase is Phase.RECOVERING:
+                    is_new = not self._machine.hard.formations  # the launch, but not the agent
+                    if is_new or self._machine.phase is Phase.RECOVERING:
                         self._last_step.recall(message, time.monotonic_ns())
                 elif isinstance(message, StoreOpened):
                     self._store_requests.hear(message)
@@ -1100,6 +1106,8 @@ class Coordinator:
                 Notice("summary", "summary", {"rows": rows, "counted_step": counted})
             )
         end = Notice("end", text.removeprefix("ftrain: "), {"exit_code": code})
+        if failure_repeats(hard, self._job.config.launch.max_restarts):
+            end.data["repeats"] = True
         await self._notifier.announce_last(end, self._files)
 
     def _summary_rows(self) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
+from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.host_names import host_name
@@ -77,6 +78,19 @@ def other_coordinator(run_dir: Path, node_rank: int, age_s_max: float) -> str:
         if leads and is_recent and host.content.node_rank != node_rank:
             return host.host
     return ""
+
+
+def exit_code_of_others(run_dir: Path, node_rank: int, since_s: float) -> int | None:
+    """How other hosts have ended the job since Unix time ``since_s``; None while they still run.
+
+    It is 75 if none of them reports here.
+    """
+    others = [host for host in read_hosts(run_dir) if host.content.node_rank != node_rank]
+    ends = [end for host in others for end in host.content.ends if end.ended_s >= since_s]
+    if ends:
+        return min(ends, key=lambda end: end.ended_s).exit_code
+    running = any(h.presence is Presence.ALIVE and h.content.exit_code is None for h in others)
+    return None if running else EXIT_SAVED
 
 
 def fleet_coordinator_up(directory: Path) -> bool:

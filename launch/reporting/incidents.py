@@ -380,6 +380,8 @@ def begins(restore: RestorePlan, published: VersionKey | None = None) -> str:
         return f"starts at step 0: step {published[1]} was saved once, but no checkpoint is left"
     if restore.version is None:
         return "starts at step 0"
+    if restore.in_memory:  # this host has replaced node 0, and the others have waited for it
+        return f"found step {restore.version.step} in the other nodes' memory"
     return f"found the checkpoint of step {restore.version.step}"  # the script may not use it
 
 

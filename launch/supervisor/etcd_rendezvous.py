@@ -68,8 +68,10 @@ class EtcdRendezvous:
         secret: str,
         say: Callable[[str], None],
         download: DownloadWatch | None = None,
+        raise_if_ended: Callable[[], None] = lambda: None,
     ) -> None:
         self._download = download
+        self._raise_if_ended = raise_if_ended
         settings = config.launch
         name = settings.run_id or settings.rdzv_id
         if not name:
@@ -101,6 +103,7 @@ class EtcdRendezvous:
         with stoppable():
             limit_s = settings.join_timeout_s
             for _ in attempts(awaited, limit_s, time.monotonic(), self._say, self._download):
+                self._raise_if_ended()
                 try:
                     if place := self._attempt(request):
                         return place
@@ -169,4 +172,5 @@ class EtcdRendezvous:
             self._suspects_failover, self._leaderless_since_s = True, time.monotonic()
             return False
         self._term, self.leader = term, Leader(self.election.address, term.number)
+        self._raise_if_ended()  # the last leader may have finished during this campaign
         return True

@@ -49,11 +49,12 @@ from ftrain.launch.common.leader_address import (
 )
 from ftrain.launch.common.run_directory import RunDirectory
 from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
-from ftrain.launch.reporting.hosts import other_coordinator
+from ftrain.launch.reporting.hosts import exit_code_of_others, other_coordinator
 from ftrain.launch.supervisor.host_status import HostStatus
 from ftrain.launch.supervisor.metrics import start_exporter
 from ftrain.launch.supervisor.notifying import end_reason, report_job_end, report_job_start
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
+from ftrain.launch.supervisor.scheduler_job import RecordedEnd, SchedulerJob
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
 from ftrain.launch.supervisor.waits import HostWaits
 from ftrain.recovery.injection.coordinator_hold import is_held
@@ -69,6 +70,7 @@ _END_NOTICE_S = 0.3  # for the coordinator's notice that the job is over, when a
 _COORDINATOR_LEASES = 2  # of silence, until it is replaced: nobody needs its memory
 _AGENT_LEASES = 12  # ... an agent's node loses its memory with it
 _RESIGN_S = 3.0
+_STATUS_POLL_S = 1.0
 _RELAY_BYTES = 1 << 16
 _REJOIN_KEY = "launch.rejoin_timeout_s"
 _OWN_COORDINATOR = "the coordinator on this host, which checkpoints and restarts need"
@@ -107,6 +109,7 @@ class JobSupervisor:
         directory: RunDirectory,
         console: Console,
         listener: socket.socket | None,
+        scheduled: SchedulerJob,
     ) -> None:
         """``listener`` is the socket of this host's coordinator; None if it runs none."""
         require_runnable(job.config.detection.health_command)
@@ -117,6 +120,7 @@ class JobSupervisor:
         console.hosts = own_name(job)
         self._status = HostStatus(job, job_path, directory.record)
         self._listener = listener
+        self._scheduled = scheduled
         self._processes = ProcessSupervisor(console)
         self._agents: list[Service] = []
         self._agent_codes: list[int] = []  # of agents that exited because the job is over
@@ -140,6 +144,7 @@ class JobSupervisor:
         self._epoch = 0  # of this host's last ranks, once it has given up
         self._coordinator: Service | None = None
         self.saw_end = False
+        self.repeats = False  # the job has ended with a failure that other hosts would repeat
         self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
         checkpoint = job.config.checkpoint
         self._download = DownloadWatch(checkpoint, Path(checkpoint.dir), console.line)
@@ -161,6 +166,7 @@ class JobSupervisor:
                 self._processes.spawn(self._follow_coordinator())
                 code = await self._processes.exit_code
                 self._report_end(code)
+                await self._record_end(code)  # before another host can be elected
                 if not self.led_last:
                     await self._leave_election()
                 if code != EXIT_FORCED:  # agents stop their ranks, then exit
@@ -214,6 +220,13 @@ class JobSupervisor:
             alone=alone,
             host_only=self._host_only,
             epoch=self._epoch,
+        )
+
+    async def _record_end(self, code: int) -> None:
+        code = self._scheduled.exit_code(code, repeats=self.repeats)
+        end = RecordedEnd(code, self._job.run_id, self.launch)
+        await self._scheduled.record(
+            end, lambda text: self._console.line(f"ftrain: {text}", "warning")
         )
 
     def _local_nodes(self) -> range:
@@ -430,6 +443,12 @@ class JobSupervisor:
                     outage = _Outage(loop.time(), launch.rejoin_timeout_s, _REJOIN_KEY)
             if not self._joins:
                 self._waits.own.update([Wait("coordinator", _OWN_COORDINATOR)])
+            elif not self._processes.finished and (end := self._scheduled.recorded_end()):
+                self._console.line(f"ftrain: {end.text}")
+                self.launch = end.launch
+                self.saw_end = True
+                self._processes.finish(end.exit_code)
+                return
             elif self._waited_enough(outage, loop.time()):
                 await self._give_up(outage)
                 return
@@ -472,7 +491,7 @@ class JobSupervisor:
     async def _give_up(self, outage: _Outage) -> None:
         """Have the agent save what the surviving nodes hold, and exit as it does."""
         self._giving_up, config, code = True, self._job.config, EXIT_FAILED
-        why_host_only = ""
+        was_spare = False
         await self._leave_election()
         for agent in self._agents:  # one, on a host that joins
             if config.snapshot.enabled and config.checkpoint.enabled and agent.alive:
@@ -483,19 +502,43 @@ class JobSupervisor:
                     await wait_until(lambda: not any(a.alive for a in self._agents), math.inf)
                 result = agent.child.popen.returncode if agent.child is not None else None
                 code = EXIT_SAVED if result == EXIT_SAVED else code
-                why_host_only = "this host was a spare" if result == 0 else ""
+                was_spare = result == 0
         if file := briefly(self._read_node_file, None):
             self._rescue_text, self._epoch = file.rescue, file.epoch
-        # A coordinator that reported during the outage's second half has survived it.
-        age_s_max = (asyncio.get_running_loop().time() - outage.since_s) / 2
-        find = partial(other_coordinator, self._directory.path, config.launch.node_rank, age_s_max)
-        if leader := briefly(find, ""):
+        if was_spare:
+            code = await self._members_exit_code(outage)
+        why_host_only = "this host was a spare" if was_spare else ""
+        if leader := self._surviving_coordinator(outage):
             why_host_only = f"this host is cut off, but the coordinator still runs on {leader}"
         if why_host_only:
             self._host_only = True
             self._rescue_text = f"{why_host_only}: the other hosts report how the job ends"
             self._console.line(f"ftrain: {self._rescue_text}")
         self._processes.finish(code)
+
+    def _surviving_coordinator(self, outage: _Outage) -> str:
+        """The host of a coordinator that has reported during the outage's second half; else ""."""
+        age_s_max = (asyncio.get_running_loop().time() - outage.since_s) / 2
+        node = self._job.config.launch.node_rank
+        return briefly(partial(other_coordinator, self._directory.path, node, age_s_max), "")
+
+    async def _members_exit_code(self, outage: _Outage) -> int:
+        """What a spare exits with: the job's code, from the status files of the hosts that save.
+
+        If it can't learn that, it has lost nothing and may be launched again, so the code is 75.
+        """
+        self._status.end(EXIT_SAVED, "", job_over=False)  # so that spares don't wait for each other
+        since_s = time.time() - (asyncio.get_running_loop().time() - outage.since_s)
+        node = self._job.config.launch.node_rank
+        read: Callable[[], int | None]
+        read = partial(exit_code_of_others, self._directory.path, node, since_s)
+        wait = Wait("rescue", "the other hosts to save and exit", limit=stall_limit(RESCUE_S_MAX))
+        async with self._waits.own.during(wait):
+            while (code := briefly(read, EXIT_SAVED)) is None:
+                if self._pending.stop or self._draining or self._surviving_coordinator(outage):
+                    return EXIT_SAVED
+                await asyncio.sleep(_STATUS_POLL_S)
+        return code
 
     def _read_node_file(self) -> NodeFile | None:
         path = node_file_path(self._job.run_dir, self._job.config.launch.node_rank)
@@ -537,6 +580,7 @@ class JobSupervisor:
                     self._console.line(message.text, "info")
                 code, self.launch = message.data.get("exit_code"), str(message.data.get("launch"))
                 self.led_last, self.saw_end = coordinates_here(self._job), True
+                self.repeats = bool(message.data.get("repeats"))
                 self._processes.finish(code if isinstance(code, int) else EXIT_FAILED)
             else:
                 self._console.notice(message)

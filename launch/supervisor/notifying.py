@@ -96,6 +96,11 @@ def end_reason(code: int, lines: Mapping[str, str], *, alone: bool) -> str:
     return lines.get(kind, "")
 
 
+def report_nothing() -> None:
+    """This host's launch ends in order, and another host reports the job's end."""
+    _post_ending(Ending(notification=None))
+
+
 def report_job_end(
     job: JobSpec,
     code: int,
@@ -122,7 +127,7 @@ def report_job_end(
     if job.config.fleet.directory and not is_spread(job):
         _report_group_end(Run.of(job), code, reason)
     elif reported and not leads:
-        _post_ending(Ending(notification=None))
+        report_nothing()
     else:
         over = leads or (not host_only and (alone or code in (0, EXIT_SAVED)))
         _post_ending(_job_ending(job, code, reason, leads=leads, job_over=over, epoch=epoch))

@@ -66,8 +66,10 @@ class Rendezvous:
         secret: str,
         say: Callable[[str], None],
         download: DownloadWatch | None = None,
+        raise_if_ended: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
+        self._raise_if_ended = raise_if_ended
         self._download = download
         self._secret = bytes.fromhex(secret)
         self._say = say
@@ -122,9 +124,10 @@ class Rendezvous:
         )
 
     def _attempts(self, awaited: str) -> Iterator[None]:
-        return attempts(
-            awaited, self._settings.join_timeout_s, self._began_s, self._say, self._download
-        )
+        limit_s = self._settings.join_timeout_s
+        for _ in attempts(awaited, limit_s, self._began_s, self._say, self._download):
+            self._raise_if_ended()
+            yield
 
     def _listen_as_node_0(self) -> socket.socket:
         try:

@@ -82,10 +82,11 @@ from ftrain.launch.supervisor.found_job import (
     with_job_note,
 )
 from ftrain.launch.supervisor.metrics import metrics_listener
-from ftrain.launch.supervisor.notifying import configured_receivers, notifications
+from ftrain.launch.supervisor.notifying import configured_receivers, notifications, report_nothing
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
+from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
 from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_upload
@@ -182,12 +183,33 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
             "store=etcd takes no --join: say --replica-groups N in every launch, with fleet.group=K"
             " where others have the numbers below K"
         )
-    with ExitStack() as stack:
-        return _launch_job(request, config, script, world_size, stack)
+    run_dir = _run_directory(config, script)
+    scheduled = SchedulerJob(config, run_dir, request.argv, script.digest)
+    try:
+        scheduled.raise_if_ended()
+        with ExitStack() as stack:
+            return _launch_job(request, config, script, world_size, scheduled, stack)
+    except RunEndedError as ended:
+        return _leave_late(scheduled, ended.end, config)
+
+
+def _leave_late(scheduled: SchedulerJob, end: RecordedEnd, config: FtrainConfig) -> int:
+    """This host has come after the end of its job's run, which the others have reported."""
+    report_nothing()
+    index = max(config.launch.node_rank, scheduler_index(inherited_environment()))
+    with _printer(config.events) as say:
+        say(end.text)
+        asyncio.run(scheduled.complete_upload(end, index, say))
+    return end.exit_code
 
 
 def _launch_job(
-    request: LaunchRequest, config: FtrainConfig, script: Script, world_size: int, stack: ExitStack
+    request: LaunchRequest,
+    config: FtrainConfig,
+    script: Script,
+    world_size: int,
+    scheduled: SchedulerJob,
+    stack: ExitStack,
 ) -> int:
     settings, notes = config.launch, [*request.notes, *_accumulation_notes(config.launch)]
     run_dir, secret = _run_directory(config, script), secret_from_environment()
@@ -195,7 +217,9 @@ def _launch_job(
     if settings.nnodes > 1 and not settings.local_nodes:
         if config.store.endpoints:
             config = with_own_address(config, notes)
-        secret, place, etcd = meet_other_hosts(request, config, run_dir, notes, stack)
+        secret, place, etcd = meet_other_hosts(
+            request, config, run_dir, notes, stack, scheduled.raise_if_ended
+        )
         config = _with_launch(config, node_rank=place.node_rank, run_id=place.run_id)
     else:
         notes += ["store=etcd is not used on one host"] if config.store.endpoints else []
@@ -230,7 +254,7 @@ def _launch_job(
             write_job(job)
         etcd.begin(job)
     return in_own_process(
-        lambda: asyncio.run(_run(job, directory, listener, notes, metrics, leader))
+        lambda: asyncio.run(_run(job, directory, listener, notes, metrics, leader, scheduled))
     )
 
 
@@ -327,7 +351,12 @@ def _find_script(request: LaunchRequest, config: FtrainConfig) -> tuple[LaunchRe
 
 
 def meet_other_hosts(
-    request: LaunchRequest, config: FtrainConfig, run_dir: Path, notes: list[str], stack: ExitStack
+    request: LaunchRequest,
+    config: FtrainConfig,
+    run_dir: Path,
+    notes: list[str],
+    stack: ExitStack,
+    raise_if_ended: Callable[[], None] = lambda: None,
 ) -> tuple[str, HostPlace, EtcdRendezvous | None]:
     """The secret as hex, this host's place in a job of several hosts, and its way into etcd."""
     settings, etcd = config.launch, None
@@ -351,10 +380,10 @@ def meet_other_hosts(
         download = DownloadWatch(config.checkpoint, folder, say)
         rendezvous: Rendezvous | EtcdRendezvous
         if config.store.endpoints:
-            rendezvous = etcd = EtcdRendezvous(config, secret, say, download)
+            rendezvous = etcd = EtcdRendezvous(config, secret, say, download, raise_if_ended)
             stack.enter_context(closing(etcd))
         else:
-            rendezvous = Rendezvous(settings, secret, say, download)
+            rendezvous = Rendezvous(settings, secret, say, download, raise_if_ended)
             rendezvous.wait_for_name()
             notes += _check_reachable(settings)
         try:
@@ -406,6 +435,7 @@ async def _run(
     notes: Sequence[str],
     metrics: socket.socket | None,
     leader: Leader | None,
+    scheduled: SchedulerJob,
 ) -> int:
     from ftrain.launch.supervisor.job import USAGE, JobSupervisor
 
@@ -416,7 +446,8 @@ async def _run(
         console.line(f"ftrain: {note}")
     name = job_file_name(job.config.launch.node_rank, elected=leader is not None)
     async with following_leaders(job, leader) if leader else nullcontext(job) as job:
-        supervisor = JobSupervisor(job, write_job(job, name), directory, console, listener)
+        path = write_job(job, name)
+        supervisor = JobSupervisor(job, path, directory, console, listener, scheduled)
         code = await supervisor.run(metrics)
     durable = job.config.checkpoint
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
@@ -427,7 +458,7 @@ async def _run(
         run_handoff(job.config).clear()
     if console.unsaved and not job.config.fleet.directory:  # else the fleet's supervisor decides
         console.line(f"ftrain: {console.unsaved}", "lapse")
-    return code
+    return scheduled.exit_code(code, repeats=supervisor.repeats)
 
 
 async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:

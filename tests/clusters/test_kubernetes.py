@@ -25,6 +25,7 @@ from s3_server import free_port
 from secured_etcd import authority, certificate
 
 from ftrain.comms.errors import UsageError
+from ftrain.launch.supervisor.scheduler_job import EXIT_REPEATED
 from ftrain.runtime.base.config.resolve import resolve
 
 OLDEST = "1.33"
@@ -88,7 +89,8 @@ def test_a_job_outlasts_the_back_off_and_ends_at_a_usage_error(manifest):
     overrides = [word for word in container["command"] if word.startswith("launch.")]
     assert resolve(overrides).launch.join_timeout_s > 2 * 600  # Kubernetes waits 600 s at most
     rule = spec["podFailurePolicy"]["rules"][-1]
-    assert (rule["action"], rule["onExitCodes"]["values"]) == ("FailJob", [UsageError.exit_code])
+    final_codes = [UsageError.exit_code, EXIT_REPEATED]
+    assert (rule["action"], rule["onExitCodes"]["values"]) == ("FailJob", final_codes)
     assert "cpu" in container["resources"]["requests"].keys() - container["resources"]["limits"]
     assert "ftrain-node" in spec["template"]["metadata"]["labels"]
 

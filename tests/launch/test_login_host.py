@@ -109,7 +109,7 @@ def test_all_tell_the_survivors_end_when_node_0_goes_silent(hosts, tmp_path):  #
     spare = run.start(hosts[2])
     wait_for(lambda: any(event["data"]["nodes"] for event in first.events("spares")))
     hosts[0].go_dark()
-    assert (survivor.wait(), spare.wait()) == (75, 1)
+    assert (survivor.wait(), spare.wait()) == (75, 75)
     (end,) = run.notified("stopped", "failed", "finished")
     assert "stopped with exit code 75: node 1 (gpu1): " in end
     (left,) = run.notified("host_failed")

@@ -87,6 +87,7 @@ from ftrain.comms.membership.protocol.records import (
     follow_ruling,
     grant_new_start,
     hopeless_start,
+    inherit_incident,
     judge_own_checkpoint,
     with_new_count,
 )
@@ -709,7 +710,8 @@ class Membership:
         if changes := describe_changes(last, seats):
             why = "" if last else ": the job starts with the nodes that are ready"
             self._say("info", changes + why, {"epoch": epoch})
-        hard, warning = step_down.recall(self._hard, self._roster.reports(seats))
+        hard = inherit_incident(self._hard, present)
+        hard, warning = step_down.recall(hard, self._roster.reports(seats))
         if warning:
             self._say("warning", warning, {"epoch": epoch})
         hard = replace(hard, snapshots=hard.snapshots and not step_down.ends_snapshots(hard))

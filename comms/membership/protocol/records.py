@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.membership.protocol.quarantine import QuarantineState
 from ftrain.comms.membership.protocol.replay import ReplayState, Ruling
-from ftrain.comms.membership.protocol.roster import Trouble
+from ftrain.comms.membership.protocol.roster import Trouble, is_consequence
 from ftrain.comms.membership.protocol.script_progress import ScriptProgress, script_start
 from ftrain.comms.protocol.messages import (
     EarlierHangs,
@@ -28,6 +28,7 @@ EXIT_SAVED = 75  # EX_TEMPFAIL: saved, run me again
 EXIT_FORCED = 130
 _NEW_STARTS_MAX = 2  # in a launch; a further one counts as a failure
 _HANG_KINDS = (FailureKind.GIL, FailureKind.STALL, FailureKind.DESYNC)
+_BUG_KINDS = (FailureKind.EXCEPTION, FailureKind.EXIT, FailureKind.CUDA_OOM, FailureKind.DESYNC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,12 +287,44 @@ def hopeless_start(hard: MembershipHard) -> str:
     return "a restart does not fix an error in the script's imports or arguments"
 
 
+def failure_repeats(hard: MembershipHard, max_restarts: int) -> bool:
+    """Whether the job has failed in a way that other hosts would repeat.
+
+    Signals, hangs, GPU errors and lost peers don't count, because a host may be their cause.
+    """
+    if hard.ended != EXIT_FAILED or hard.incident is None:
+        return False
+    trouble = Trouble(hard.incident.failures, hard.incident.nodes).telling()
+    if trouble.losses().nodes or not trouble.failures:
+        return False
+    if any(f.kind not in _BUG_KINDS or is_consequence(f) for f in trouble.failures):
+        return False
+    identical = hard.failures_in_row > max_restarts and hard.same_in_row > 1
+    return identical or bool(hopeless_start(hard))
+
+
 def begin_incident(
     hard: MembershipHard, trouble: Trouble, places: tuple[NodePlace, ...], reached: int
 ) -> MembershipHard:
     """Open an incident, or add to the one that is open."""
     open_ = hard.incident or OpenIncident(hard.epoch, reached)
     return replace(hard, incident=open_.joined(trouble, places))
+
+
+def inherit_incident(hard: MembershipHard, reports: tuple[NodeReport, ...]) -> MembershipHard:
+    """Open an incident if nodes have trained before this launch's first generation.
+
+    Then the launch has replaced node 0, whose loss no coordinator was there to record.
+    """
+    if hard.formations or hard.incident is not None:
+        return hard
+    trained = [report for report in reports if report.held]
+    if not trained or any(report.node == 0 for report in trained):
+        return hard
+    epoch = max(one.version.epoch for report in trained for one in report.held)
+    reached = max(report.step_max for report in trained)
+    lost = Trouble(nodes=((0, "was lost with its coordinator"),))
+    return replace(hard, incident=OpenIncident(epoch, reached).joined(lost, ()))
 
 
 def close_incident(

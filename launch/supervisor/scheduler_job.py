@@ -1,0 +1,128 @@
+"""The end of a run, for hosts that a scheduler starts after it.
+
+Kubernetes replaces a pod even if the others have finished the run meanwhile.  The replacement has
+the same command as a new launch, so only ``FTRAIN_JOB_ID`` tells the two apart.  Hosts that have it
+record an end which no retry changes, and later hosts with the same id exit with that code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+
+from ftrain.checkpoint.storage.claim import Claim
+from ftrain.comms.atomic_file import write_atomically
+from ftrain.comms.background import briefly, off_loop
+from ftrain.comms.environment import JOB_ID_VARIABLE, job_id_from_environment
+from ftrain.comms.events import EventLog
+from ftrain.comms.wire import BAD_INPUT
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.remote_copies import copy_last
+from ftrain.launch.supervisor.transfer_help import assist_last_upload
+
+EXIT_REPEATED = 70  # EX_SOFTWARE: in place of 1, for a failure that other hosts would repeat
+_WRITE_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedEnd:
+    """The content of the file."""
+
+    exit_code: int
+    run_id: str
+    launch: str
+
+    @property
+    def text(self) -> str:
+        """What a late host tells the user."""
+        how = "has failed with an error that restarts repeat" if self.exit_code else "is finished"
+        return (
+            f"this job's run {how}, so this host exits with code {self.exit_code}. To launch it"
+            f" again, submit a new job, or unset {JOB_ID_VARIABLE}"
+        )
+
+
+class RunEndedError(Exception):
+    """Ends a host's wait for the others, which have left."""
+
+    def __init__(self, end: RecordedEnd) -> None:
+        super().__init__(end.text)
+        self.end = end
+
+
+class SchedulerJob:
+    """One command of the scheduler's job.  Without ``FTRAIN_JOB_ID`` it does nothing."""
+
+    def __init__(
+        self, config: FtrainConfig, run_dir: Path, argv: Sequence[str], script_digest: str
+    ) -> None:
+        self._config = config
+        self._id = job_id_from_environment()
+        self._checkpoints = Path(config.checkpoint.dir or run_dir / "checkpoints").absolute()
+        # Hosts may have run directories of their own, but they share the checkpoints.
+        folder = self._checkpoints if config.checkpoint.enabled else run_dir / "state"
+        # A job may launch several scripts in turn, or one with different arguments.
+        key = ascii((self._id, tuple(argv), script_digest))
+        self._path = folder / f"{hashlib.sha256(key.encode()).hexdigest()[:16]}.ended"
+
+    def exit_code(self, code: int, *, repeats: bool) -> int:
+        """What a host exits with when its job ends with ``code``."""
+        return EXIT_REPEATED if repeats and self._id else code
+
+    async def record(self, end: RecordedEnd, warn: Callable[[str], None]) -> None:
+        """Store the end if it is final."""
+        if not self._id or end.exit_code not in (0, EXIT_REPEATED):
+            return
+        try:
+            await asyncio.wait_for(off_loop(self._write, end), _WRITE_S)
+        except OSError as error:  # which includes the timeout
+            warn(
+                f"{self._path} can't be written ({error.strerror or 'no answer'}): if the scheduler"
+                " still starts a host for this job, delete the job"
+            )
+
+    def recorded_end(self) -> RecordedEnd | None:
+        """The end that another host has recorded."""
+        return briefly(self._read, None) if self._id else None
+
+    def raise_if_ended(self) -> None:
+        """Raises :class:`RunEndedError`.  Blocks."""
+        if self._id and (end := self._read()):
+            raise RunEndedError(end)
+
+    async def complete_upload(
+        self, end: RecordedEnd, node: int, say: Callable[[str], None]
+    ) -> None:
+        """The scheduler may end all hosts once this one exits, and the uploader may be dead."""
+        config = replace(self._config.checkpoint, dir=str(self._checkpoints))
+        claim = Claim(self._checkpoints, end.launch)
+        if not (config.remote and config.remote_end_s > 0 and briefly(claim.exists, False)):
+            return
+        await assist_last_upload(config, node, say)
+        if node > 0:
+            return
+        log = EventLog(os.devnull, self._config.events.bytes_max)
+        try:
+            await copy_last(config, self._checkpoints, end.run_id, log, say, source=claim.path)
+        finally:
+            log.close()
+
+    def _write(self, end: RecordedEnd) -> None:
+        if self._path.exists():
+            return
+        self._path.parent.mkdir(exist_ok=True)  # a job may end before its first checkpoint
+        # All hosts write at once, and their process ids may be equal.
+        temporary = self._path.with_suffix(f".{os.urandom(4).hex()}")
+        write_atomically(self._path, msgspec.json.encode(end), temporary)
+
+    def _read(self) -> RecordedEnd | None:
+        with suppress(OSError, *BAD_INPUT):
+            return msgspec.json.decode(self._path.read_bytes(), type=RecordedEnd)
+        return None
