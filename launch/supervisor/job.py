@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from ftrain.comms.background import briefly
+from ftrain.comms.background import briefly, off_loop
 from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.environment import (
     ETCD_PASSWORD_VARIABLE,
@@ -71,6 +71,7 @@ _COORDINATOR_LEASES = 2  # of silence, until it is replaced: nobody needs its me
 _AGENT_LEASES = 12  # ... an agent's node loses its memory with it
 _RESIGN_S = 3.0
 _STATUS_POLL_S = 1.0
+_STATUS_READ_S = 30.0
 _RELAY_BYTES = 1 << 16
 _REJOIN_KEY = "launch.rejoin_timeout_s"
 _OWN_COORDINATOR = "the coordinator on this host, which checkpoints and restarts need"
@@ -530,15 +531,18 @@ class JobSupervisor:
         self._status.end(EXIT_SAVED, "", job_over=False)  # so that spares don't wait for each other
         since_s = time.time() - (asyncio.get_running_loop().time() - outage.since_s)
         node = self._job.config.launch.node_rank
-        read: Callable[[], int | None]
         read = partial(exit_code_of_others, self._directory.path, node, since_s)
         wait = Wait("rescue", "the other hosts to save and exit", limit=stall_limit(RESCUE_S_MAX))
         async with self._waits.own.during(wait):
-            while (code := briefly(read, EXIT_SAVED)) is None:
-                if self._pending.stop or self._draining or self._surviving_coordinator(outage):
-                    return EXIT_SAVED
+            while not (self._pending.stop or self._draining or self._surviving_coordinator(outage)):
+                try:
+                    code = await asyncio.wait_for(off_loop(read), _STATUS_READ_S)
+                except TimeoutError:
+                    break
+                if code is not None:
+                    return code
                 await asyncio.sleep(_STATUS_POLL_S)
-        return code
+        return EXIT_SAVED
 
     def _read_node_file(self) -> NodeFile | None:
         path = node_file_path(self._job.run_dir, self._job.config.launch.node_rank)

@@ -63,6 +63,30 @@ def test_it_waits_for_every_node(coordinator, first, second, expected):
     assert ("0 samples lost" in record.line) == (expected == "exact" or second.check.same_data)
 
 
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        ([], "unchecked"),  # its coordinator has died
+        (["exact"], "unchecked"),
+        (["exact", "exact"], "exact"),
+        (["changed"], "changed"),
+        (["exact", "differs"], "differs"),
+    ],
+)
+def test_a_restart_from_the_state_of_a_failed_restart_is_no_better_than_that_one(
+    coordinator, earlier, expected
+):
+    start, published = coordinator
+    record = replace(RECORD, epoch=1, new_epoch=3, restore=RestorePlan("memory", VersionId(2, 412)))
+    incidents = start()
+    for node, outcome in enumerate(earlier):
+        incidents.hear(report(node, outcome, epoch=2))
+    incidents.hear(report(0, "exact", epoch=3))
+    incidents.add(record, [0, 1])
+    incidents.hear(report(1, "exact", epoch=3))
+    assert [one.check.outcome for one in published] == [expected]
+
+
 def test_the_next_coordinator_logs_it_unless_that_was_done(coordinator):
     start, published = coordinator
     start().add(RECORD, [0])

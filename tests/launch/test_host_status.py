@@ -21,7 +21,13 @@ from ftrain.launch.common.run_directory import RunRecord
 from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
 from ftrain.launch.coordinator.progress import Rate
 from ftrain.launch.exporter.collector import JobSource
-from ftrain.launch.reporting.hosts import HostEnd, HostRecord, host_file, other_coordinator
+from ftrain.launch.reporting.hosts import (
+    HostEnd,
+    HostRecord,
+    exit_code_of_others,
+    host_file,
+    other_coordinator,
+)
 from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.report import show_report
 from ftrain.launch.reporting.status import read_status, status_text
@@ -107,6 +113,22 @@ def test_only_a_recent_report_of_another_host_shows_that_its_coordinator_runs(ru
     assert other_coordinator(run.path, 1, 5) == other_coordinator(run.path, 0, 30) == ""
     run.host(0, code=75)
     assert other_coordinator(run.path, 1, 30) == ""
+
+
+@pytest.mark.parametrize("code", [1, 75])
+def test_a_spare_waits_for_the_exit_code_of_the_hosts_that_save(run, code):
+    def answer():
+        return exit_code_of_others(run.path, 2, since_s=run.now_s - 60)
+
+    run.host(0, age_s=60)  # it was lost
+    run.host(2)
+    assert answer() == 75  # the others don't report here
+    run.host(1, age_s=100, code=0)  # in an earlier launch
+    assert answer() == 75
+    run.host(1)
+    assert answer() is None
+    run.host(1, code=code)
+    assert answer() == code
 
 
 def test_silence_is_not_called_a_kill_and_no_local_process_is_taken_for_a_node(run):
