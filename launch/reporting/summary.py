@@ -79,6 +79,7 @@ class Account:
     running_s: float = 0.0  # when every rank first had done a step; 0: not yet
     first_step: int = 0  # boundary that the launch began with
     step: int = 0  # boundary reached
+    first_epoch: int = 0  # of its first generation
     found_step: int = 0  # the lowest boundary that a generation was to restore
     step_offset: int | None = None  # `step` minus the newest trainer's; None before a restore
     complete: bool = False  # that trainer or Session has restored a state that has no step left
@@ -115,6 +116,7 @@ class Account:
         """A generation is about to start."""
         version = formation.restore.version
         step = version.step if version is not None else 0
+        self.first_epoch = self.first_epoch or formation.epoch
         self.found_step = min(step, self.found_step) if formation.restarts else step
 
     @property
@@ -299,6 +301,8 @@ class LaunchSummary:
                 self.account.count(
                     event.restart_s, event.steps_recomputed, event.detection_s, event.step_s
                 )
+                if 0 < event.epoch < self.account.first_epoch:  # the start was its restart
+                    self.account.restart_before_s += event.restart_s
                 self.account.steps_known &= event.steps_known
                 if event.check:
                     self.account.checks[event.check] += 1
