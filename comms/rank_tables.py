@@ -37,6 +37,7 @@ OPERATIONS = (
 GROUPS_MAX = 128
 COLLECTIVES_KEPT = 512
 _READ_GROUPS_MAX = 64
+_GROUP_ROW = "3q2i5q"  # the size and the retry time share a word, because the page is full
 
 
 class Status(IntEnum):
@@ -98,22 +99,26 @@ class RankTables:
 
     def __init__(self, page: TelemetryPage) -> None:
         self._page, self._words = page, page.words
-        self._groups = _Table(page, Word.GROUPS_RECORDED, 4096, GROUPS_MAX, "9q")
+        self._groups = _Table(page, Word.GROUPS_RECORDED, 4096, GROUPS_MAX, _GROUP_ROW)
         self._collectives = _Table(
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
         )
         self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2q?7x")
-        self._read = _Table(page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, "15q")
+        self._read = _Table(
+            page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, f"{_GROUP_ROW}6q"
+        )
         self._digests = _Table(page, Word.DIGESTS_RECORDED, self._read.end, 64, "6q")
         self._steps_read = self._digests_read = 0
 
     # ---- the rank
 
-    def add_group(self, group: int, first: int, stride: int, size: int) -> int | None:
+    def add_group(
+        self, group: int, first: int, stride: int, size: int, retry_s: int = 0
+    ) -> int | None:
         """The new group's row; None if the table is full."""
         if len(self._groups) >= GROUPS_MAX:
             return None
-        return self._groups.append(group, first, stride, size, 0, 0, 0, 0, 0)
+        return self._groups.append(group, first, stride, size, retry_s, 0, 0, 0, 0, 0)
 
     def enqueue(
         self, row: int, sequence: int, operation: int, nbytes: int, status: int, now_ns: int
@@ -163,7 +168,8 @@ class RankTables:
             if one is not None:
                 flags = one.awaited, bool(one.first_use), one.presumed
                 pending = (one.sequence, OPERATIONS.index(one.operation), one.nbytes, *flags)
-            rows.append((*astuple(group)[:9], *pending))
+            fields = astuple(group)
+            rows.append((*fields[:4], group.retry_s or 0, *fields[4:9], *pending))
         # The same bytes are not written again, because the agent may be reading them.
         if rows != list(self._read.rows()):
             self._read.rewrite(rows)
@@ -194,15 +200,15 @@ class RankTables:
 
     def groups(self) -> tuple[GroupProgress, ...]:
         """The rank's counts in each group."""
-        read = (replace(GroupProgress(*row[:9]), from_torch=True) for row in self._read.rows())
-        return *(GroupProgress(*row) for row in self._groups.rows()), *read
+        read = (replace(_group_progress(row), from_torch=True) for row in self._read.rows())
+        return *(_group_progress(row) for row in self._groups.rows()), *read
 
     def pending(self) -> tuple[PendingCollective, ...]:
         """The oldest pending operation of each group."""
         read = (
-            PendingCollective(row[0], row[9], OPERATIONS[row[10]], row[11], *map(bool, row[12:]))
+            PendingCollective(row[0], row[10], OPERATIONS[row[11]], row[12], *map(bool, row[13:]))
             for row in self._read.rows()
-            if row[9]
+            if row[10]
         )
         return *self._recorded_pending(), *read
 
@@ -229,3 +235,7 @@ class RankTables:
         """The digests recorded since the previous call."""
         start, self._digests_read = self._digests_read, len(self._digests)
         return [ReplicaDigest(rank, *row) for row in self._digests.rows(start, self._digests_read)]
+
+
+def _group_progress(row: Sequence[Any]) -> GroupProgress:
+    return replace(GroupProgress(*row[:4], *row[5:10]), retry_s=row[4])

@@ -152,6 +152,8 @@ class Word(IntEnum):
     GROUPS_READ = 161  # rows in the table of what it has shown
     READ_ACTIVITY = 162  # counts up while its counters change in a step that takes long
     TIMING_ORDERS = 163  # agent -> rank: counts the coordinator's orders to time the next steps
+    NCCL_RETRY_S = 164  # for how long NCCL retries between this job's hosts; 0 = it is not used so
+    FAST_FORWARDED = 165  # counts up while a resumed rank draws and drops batches
 
 
 _OUTLIVING = (

@@ -54,11 +54,13 @@ class Observer:
         self, config: DetectionConfig, ranks: Iterable[int], hangs: EarlierHangs | None = None
     ) -> None:
         self._watchdog = Watchdog(config, ranks, hangs)
+        self.ended_waits = self._watchdog.ended_waits
         self._watched: dict[int, _Watched] = {}
         self.stalled: tuple[StalledRank, ...] = ()  # at the newest poll
         self.quiet: tuple[QuietRank, ...] = ()  # likewise
         self._idle_interval_s = idle_interval_s(config)
         self.step_s = 0.0  # the longest median step
+        self.steps_done = 0  # the least of the ranks
         self._counted: int | None = None  # the newest boundary that new_counts() has returned
 
     def add(self, rank: int, pid: int, page: TelemetryPage) -> None:
@@ -124,6 +126,7 @@ class Observer:
         )
         self.stalled = tuple(state for state in states if state is not None)
         self.step_s = max((sample.step_median_ns for sample in samples), default=0) / 1e9
+        self.steps_done = min((sample.steps_done for sample in samples), default=0)
 
     def _follow_idleness(self, clock_ns: int, samples: Sequence[RankSample]) -> None:
         states = [
@@ -284,6 +287,8 @@ class _Watched:
             gpu_behind=bool(page[Word.GPU_STALLED_NS]) and not page[Word.GPU_OPAQUE],
             restore_progress=page[Word.RESTORE_BYTES] + page[Word.MANAGER_PROGRESS],
             idle_allowed=page[Word.IDLE_ALLOWED] > 0,
+            fast_forwarded=page[Word.FAST_FORWARDED],
+            retry_s=page[Word.NCCL_RETRY_S],
         )
 
     def with_children(self, sample: RankSample) -> RankSample:

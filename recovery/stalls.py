@@ -39,7 +39,7 @@ class StallTracker:
         ``works`` is :meth:`Watchdog.works`.
         """
         loading_since = self._page[Word.LOADING_SINCE_NS]
-        progress = self.tables.activity, sample.steps_done, sample.gpu_events
+        progress = self.tables.activity, sample.steps_done, sample.gpu_events, sample.fast_forwarded
         position = sample.step, sample.phase, loading_since, progress, sample.idle_allowed
         if position != self._position:
             self._position, self._since_ns = position, now_ns
@@ -77,4 +77,5 @@ class StallTracker:
             gpu_stalled_s=min(self._page[Word.GPU_STALLED_NS], now_ns - self._since_ns) / 1e9,
             gpu_opaque=bool(self._page[Word.GPU_OPAQUE]),
             works=works,
+            steps_done=sample.steps_done,
         )

@@ -65,6 +65,7 @@ class GroupProgress:
     backlog_bytes: int = 0  # of those that a GPU has reached and is not known to have completed
     bytes_per_s: int = 0  # the highest throughput so far, a lower bound; 0: unknown
     from_torch: bool = False  # numbered by torch's flight recorder, and not by ftrain
+    retry_s: int | None = None  # NCCL's retry time; 0: another backend, or one host; None: unknown
 
     @property
     def entered(self) -> int:
@@ -111,6 +112,7 @@ class StalledRank:
     gpu_stalled_s: float = 0.0  # for how long its GPU has had work and made no progress
     gpu_opaque: bool = False  # the GPU may be waiting in a collective that `pending` lacks
     works: bool = False  # its GPU completes kernels, or a new child such as a compiler is busy
+    steps_done: int = 0  # by this process, and by its GPU
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,6 +150,16 @@ class TelemetryReport:
     quiet: tuple[QuietRank, ...] = ()
     findings: tuple[RankFailure, ...] = ()  # of the node's own watchdog, or a backend's timeout
     hangs: EarlierHangs = field(default_factory=EarlierHangs)  # of the formation
+    steps_done: int = 0  # the least of its ranks
+    ended_waits: tuple[tuple[str, float], ...] = ()  # the longest of each kind that the agent knows
+
+
+@dataclass(frozen=True, slots=True)
+class KnownWaits:
+    """Tells an agent the job's longest wait of each kind that has ended by itself."""
+
+    epoch: int
+    ended_waits: tuple[tuple[str, float], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +221,7 @@ class RestartOrder:
     failures: tuple[RankFailure, ...]
 
 
+NCCL_RETRIES_FOR_EVER = 2**31 - 1  # as a retry time
 FIRST_COMPARISONS = 3  # of replicas, in the first steps: one may be a local-SGD average
 PROBE_BYTES = 1024 * 1024
 PROBE_S = 0.4  # for sending them; a slower link's delay is extrapolated

@@ -11,6 +11,7 @@ from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
+    KnownWaits,
     ProbeOrder,
     RestartOrder,
     StackRequest,
@@ -34,7 +35,7 @@ from ftrain.launch.common.upload_orders import UploadCancel, UploadOrder
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.5
 _NOTICES_MAX = 100  # kept while there is no coordinator
 
-_DiagnosisOrder = ProbeOrder | StackRequest | RestartOrder | TimingOrder
+_DiagnosisOrder = ProbeOrder | StackRequest | RestartOrder | TimingOrder | KnownWaits
 
 
 class CoordinatorClient:

@@ -14,6 +14,7 @@ from ftrain.comms.environment import debugger_terminal
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
+    KnownWaits,
     ProbeOrder,
     RestartOrder,
     StackReply,
@@ -58,6 +59,7 @@ class RankMonitor:
         self._was_stalled = False  # then the coordinator has to learn that it is over
         self._quiet_until_s = 0.0
         self._first_report_s = math.inf  # due even if empty: it says which ranks are here
+        self._ended_waits: tuple[tuple[str, float], ...] = ()  # of earlier generations
         self._tasks: set[asyncio.Task[None]] = set()
         coordinator.on_diagnosis = self._receive
 
@@ -77,6 +79,7 @@ class RankMonitor:
         self._observer = Observer(
             self._config, range(group.formation.world_size), group.formation.hangs
         )
+        self._observer.ended_waits.merge(self._ended_waits)
         for rank in group.ranks:
             with suppress(ProcessLookupError):  # its end is reported anyway
                 self._observer.add(rank.rank, rank.pid, rank.page)
@@ -88,6 +91,7 @@ class RankMonitor:
         """Stop monitoring the ranks."""
         if self._observer is not None:
             self._report(final=True)
+            self._ended_waits = self._observer.ended_waits.known
             self._observer.close()
         if self._probe is not None:
             self._probe.close()
@@ -172,15 +176,23 @@ class RankMonitor:
                 quiet=quiet,
                 findings=findings,
                 hangs=group.formation.hangs,
+                steps_done=observer.steps_done,
+                ended_waits=observer.ended_waits.known,
             )
             self._coordinator.send(report)
 
-    def _receive(self, message: ProbeOrder | StackRequest | RestartOrder | TimingOrder) -> None:
+    def _receive(
+        self, message: ProbeOrder | StackRequest | RestartOrder | TimingOrder | KnownWaits
+    ) -> None:
         group = self._group
         if group is None or message.epoch != group.epoch:
             return
         if isinstance(message, RestartOrder):
             self._restart(group, message.failures)
+            return
+        if isinstance(message, KnownWaits):
+            if self._observer is not None:
+                self._observer.ended_waits.merge(message.ended_waits)
             return
         if isinstance(message, TimingOrder):
             if self._observer is not None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
     PROBE_BYTES,
+    KnownWaits,
     ProbeResult,
     RestartOrder,
     StackReply,
@@ -25,7 +26,14 @@ from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import hardware_text, script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait
-from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, Send, TimeSteps
+from ftrain.recovery.protocol.diagnosis.rules import (
+    DiagnosisRules,
+    Measured,
+    Send,
+    ShareWaits,
+    StallEnded,
+    TimeSteps,
+)
 
 AgentMessage = TelemetryReport | ProbeResult | StackReply
 
@@ -44,6 +52,7 @@ class JobDiagnosis:
         send: sends a message to a node's agent.
         log: writes an event.
         show: shows a notice to the user.
+        tell: shows a notice, and writes it as an event.
         swap: asks for a node's replacement by a spare; returns why not, or "".
         repair: is told whether the replicas are equal; None: corruption is only reported.
         hardware: the current findings about some nodes' GPUs and ports.
@@ -56,12 +65,14 @@ class JobDiagnosis:
         send: Callable[[int, object], None],
         log: Callable[[Event], None],
         show: Callable[[Notice], None],
+        tell: Callable[[Notice], None] = lambda notice: None,
         swap: Callable[[int, int, str], str],
         repair: ReplicaRepair | None = None,
         hardware: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
     ) -> None:
         self._config = job.config.detection
         self._send, self._log, self._show, self._swap = send, log, show, swap
+        self._tell = tell
         self._repair, self._hardware = repair, hardware
         self._rules = DiagnosisRules(self._config)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
@@ -92,6 +103,10 @@ class JobDiagnosis:
             elif isinstance(output, TimeSteps):
                 for node in output.nodes:
                     self._send(node, TimingOrder(self._rules.epoch))
+            elif isinstance(output, ShareWaits):
+                self._send(output.node, KnownWaits(self._rules.epoch, output.ended_waits))
+            elif isinstance(output, StallEnded):
+                self._tell(Notice("info", output.text, {}))
             elif isinstance(output, Measured):
                 delays = tuple((*link, round(delay, 6)) for link, delay in output.delays.items())
                 self._log(ProbeEvent(nbytes=PROBE_BYTES, delays=delays))

@@ -352,6 +352,7 @@ class Coordinator:
             send=send,
             log=self._log,
             show=show,
+            tell=self._notifier.announce,
             swap=swap,
             repair=repair,
             hardware=hardware.of_nodes,

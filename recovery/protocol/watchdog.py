@@ -17,7 +17,7 @@ completes kernels, or a process that it has started in this step uses CPU time o
 children, such as DataLoader workers, say nothing about the rank.  Its own CPU time counts only
 where it may be compiling: in its first steps, and in a step that has hung before.  A busy loop
 looks like work, so each kind of work counts for a limited time.  ``timeouts.py`` extends both
-timeouts at a step that has hung before.
+timeouts at a step that has hung before, and for a kind of wait that has ended by itself.
 
 Before the first step of a Session, and in a script without one, only ``stopped`` applies here;
 ``diagnosis/idle_ranks.py`` has the job-wide rule for those phases.
@@ -39,7 +39,7 @@ from ftrain.comms.protocol.messages import EarlierHangs, FailureKind
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.collective_counts import deviating
-from ftrain.recovery.protocol.timeouts import Timeout
+from ftrain.recovery.protocol.timeouts import LOADING, EndedWaits, Timeout, may_be_warming_up
 
 RESTART = "restart"
 WARN = "warn"
@@ -55,6 +55,9 @@ _COMPILE_TIMEOUTS = 5  # a rank's own CPU time counts as work for so many times 
 _WORK_TIMEOUTS = 36  # and that of its children, its GPU and a restore for so many
 _WORK_LASTS_NS = _SECOND_NS  # after each sign of it
 _CHILD_LOG_BYTES = 32 * 1024  # a child's I/O counts in these units: a log line is not work
+
+# Kinds of wait.
+_GIL_ASLEEP, _GIL_BUSY, _ALL_WAITING = "GIL asleep", "GIL busy", "all ranks waiting"
 
 _STOPPED_STATES = frozenset("Tt")
 _BUSY_STATES = frozenset("RD")  # wants a core, or waits for a disk
@@ -101,6 +104,8 @@ class RankSample:
     restore_progress: int = 0  # counts up while a restore reads, or its snapshot is rebuilt
     loading: bool = False  # waits for its batch
     first_use: bool = False  # the backend may be connecting for a pending collective
+    fast_forwarded: int = 0  # counts up while it draws and drops batches
+    retry_s: int = 0  # for which NCCL retries between the job's hosts; 0: it is not used so
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +185,8 @@ class _Track:
         in_collective = sample.where is not Where.USER
         progress = sample.step, sample.steps_done, sample.collectives, sample.gpu_events
         restored = sample.restore_progress if sample.phase is Phase.RESTORING else 0
-        spot = (sample.phase, progress, restored, in_collective, stopped, sample.idle_allowed)
+        resumed = restored, sample.fast_forwarded
+        spot = (sample.phase, progress, resumed, in_collective, stopped, sample.idle_allowed)
         moved = spot != self._spot
         if moved:
             self._spot = spot
@@ -246,6 +252,7 @@ class Watchdog:
         self, config: DetectionConfig, ranks: Iterable[int], hangs: EarlierHangs | None = None
     ) -> None:
         self._config, self._hangs = config, hangs or EarlierHangs()
+        self.ended_waits = EndedWaits()
         self._stall = Timeout.of(config, "user_stall_s")
         self._ranks = frozenset(ranks)
         self._now_ns = 0  # watched time
@@ -278,6 +285,7 @@ class Watchdog:
         for sample in samples:
             self._take(sample)
         self._count_time(self._now_ns - before_ns)
+        self._follow_waits()
         verdicts = list(self._judge())
         fresh = [v for v in verdicts if (v.rank, v.kind, v.action) not in self._said]
         self._said.update((v.rank, v.kind, v.action) for v in fresh)
@@ -315,6 +323,45 @@ class Watchdog:
             else:
                 track.stalled_ns += min(elapsed_ns, now_ns - track.since_ns)
                 track.frozen_ns += min(elapsed_ns, now_ns - track.beat_since_ns)
+
+    def _follow_waits(self) -> None:
+        """Measure the waits that the rules below time, to learn which of them end."""
+        tracks = self._tracks.values()
+        for track in tracks:
+            self.ended_waits.progressed(track.sample.rank, track.sample.steps_done)
+            if (held_ns := track.beat_frozen_ns(self._now_ns)) < _BEAT_FRESH_NS:
+                continue
+            busy_ns, asleep_ns = self._gil_held_ns(track)
+            self._note_wait(_GIL_ASLEEP, asleep_ns, track)
+            # In a step that has hung, CPU time counts as work.  In the next one it does not.
+            hung = self._hangs.at(track.sample.step)
+            self._note_wait(_GIL_BUSY, held_ns if hung else busy_ns, track)
+        if self._ranks <= self._tracks.keys() and all(
+            t.waits(self._now_ns, _SECOND_NS) and not (t.sample.gpu_behind or t.sample.first_use)
+            for t in tracks
+        ):
+            waited_ns = self._all_waited_ns()
+            for track in tracks:
+                self._note_wait(_ALL_WAITING, waited_ns, track)
+
+    def _note_wait(self, kind: str, waited_ns: int, track: _Track) -> None:
+        sample = track.sample
+        if not may_be_warming_up(self._hangs, sample.step, first_step=not sample.steps_done):
+            self.ended_waits.waiting(kind, waited_ns / _SECOND_NS, sample.rank, sample.steps_done)
+
+    def _gil_held_ns(self, track: _Track) -> tuple[int, int]:
+        """For how long it has held the GIL without work, and without any CPU time or I/O."""
+        frozen_ns = min(track.beat_frozen_ns(self._now_ns), track.frozen_ns)
+        still_ns = self._now_ns - max(track.process.since_ns, track.worked_ns)
+        return frozen_ns, min(frozen_ns, still_ns)
+
+    def _all_waited_ns(self) -> int:
+        return self._now_ns - max(
+            max(t.process.since_ns, t.since_ns) for t in self._tracks.values()
+        )
+
+    def _allowed(self, kind: str, timeout: Timeout) -> Timeout:
+        return self.ended_waits.allow(self._config, kind, timeout)
 
     def _may_compile(self, sample: RankSample) -> bool:
         return sample.steps_done < _FIRST_STEPS or self._hangs.at(sample.step) > 0
@@ -369,10 +416,11 @@ class Watchdog:
 
     def _judge_gil(self, track: _Track, hang: Timeout) -> Iterator[Verdict]:
         held_ns = track.beat_frozen_ns(self._now_ns)
-        frozen_ns = min(held_ns, track.frozen_ns)
-        still_ns = min(frozen_ns, self._now_ns - max(track.process.since_ns, track.worked_ns))
-        asleep = self._extended(hang, track.sample.step)
+        frozen_ns, still_ns = self._gil_held_ns(track)
+        asleep = self._allowed(_GIL_ASLEEP, self._extended(hang, track.sample.step))
         busy = self._extended(Timeout.of(self._config, "gil_busy_s"), track.sample.step)
+        # A CUDA call may spin with the GIL while its GPU waits for the network.
+        busy = self._allowed(_GIL_BUSY, busy).with_retries(self._config, track.sample.retry_s)
         how = f"the GIL has been held for {_seconds(held_ns)}"
         if still_ns > asleep.ns:
             how += f" without CPU time or I/O ({asleep.setting})"
@@ -420,7 +468,7 @@ class Watchdog:
             return f"{latest}, or sooner if the GIL stays held"
         if job_wide and sample.gpu_behind:
             return f"{latest}, or sooner if its GPU is stuck"
-        loader = Timeout.of(self._config, "loader_stall_s")
+        loader = self._allowed(LOADING, Timeout.of(self._config, "loader_stall_s"))
         restartable = sample.loading and sample.steps_done and not self._hangs.at(sample.step)
         if job_wide and restartable and loader.seconds < timeout.seconds:
             return (
@@ -450,6 +498,10 @@ class Watchdog:
         tracks = self._tracks
         if any(t.sample.first_use or not t.sample.steps_done for t in tracks.values()):
             timeout = self._stall  # compiling, downloading, connecting
+        if not any(_left(track.sample) for track in tracks.values()):
+            # A collective that NCCL retries may have completed for the ranks that are ahead.
+            retry_s = max((track.sample.retry_s for track in tracks.values()), default=0)
+            timeout = timeout.with_retries(self._config, retry_s)
         waiting = {r: t for r, t in tracks.items() if t.waits(self._now_ns, timeout.ns)}
         if not waiting or len(tracks) < 2:
             return
@@ -485,8 +537,8 @@ class Watchdog:
         timeout = self._extended(timeout, step)
         if not all(track.joined for track in tracks.values()):
             timeout = max(timeout, Timeout.of(self._config, "user_warn_s"))
-        since_ns = max(max(t.process.since_ns, t.since_ns) for t in tracks.values())
-        if self._now_ns - since_ns > timeout.ns:
+        timeout = self._allowed(_ALL_WAITING, timeout)
+        if self._all_waited_ns() > timeout.ns:
             how = f"every rank has waited in the same collective for {_seconds(timeout.ns)}"
             how += f" ({timeout.setting})"
             yield from (Verdict(rank, FailureKind.STALL, how, RESTART) for rank in sorted(tracks))

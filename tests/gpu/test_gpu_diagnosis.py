@@ -9,7 +9,8 @@ from statistics import median
 import pytest
 import torch
 from gpu_controls import EMULATED
-from launching import launched, rows
+from launching import Launch, launched, rows
+from s3_server import free_port
 from test_sampled_steps import calls_of_each_step, of_collectives, untimed
 
 from ftrain.launch.cli import commands
@@ -94,6 +95,31 @@ def test_only_the_first_gather_gets_time_to_connect(tmp_path):
     )
     [found] = [one for one in launch.events("verdict") if one["action"] == "restart"]
     assert (found["syndrome"], found["step"]) == ("communication_hang", 16)
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("recording", ["sampled", "always"])
+def test_a_collective_between_hosts_gets_nccls_retry_time(tmp_path, recording):
+    """On one host, the second gather ends the ranks.  Only the script names NCCL's setting."""
+    options = {"steps": 20, "slow_gathers_at": [13, 16], "log_from": 0}
+    (tmp_path / "diagnosis.json").write_text(json.dumps(options))
+    (tmp_path / "train.py").write_text(f"import os\nos.environ['NCCL_IB_TIMEOUT'] = '21'\n{SOURCE}")
+    tokens = "--nnodes=2", "--run-id=flap", f"--rdzv-endpoint=127.0.0.1:{free_port()}"
+    tokens += "detection.hang_s=3", "detection.hang_steps=1"
+    tokens += (f"detection.record_collectives={recording}",)
+
+    def host(node):
+        return Launch(tmp_path, *tokens, f"--node-rank={node}", f"launch.host=127.0.0.{node + 1}")
+
+    with host(0) as first, host(1) as second:
+        assert (first.wait(TIMEOUT_S), second.wait(TIMEOUT_S)) == (0, 0)
+    assert first.events("incident") == []
+    [found] = [one for one in first.events("verdict") if one["step"] == 16]
+    assert (found["syndrome"], found["action"]) == ("communication_hang", "report")
+    assert "NCCL retries for 60 s, so ftrain waits until 63 s" in found["text"]
+    [ended] = [one for one in first.events("info") if "the stall in gather" in one["text"]]
+    assert ended["text"] in first.shown
+    assert "NCCL retries for 60 s" in first.shown
 
 
 @pytest.fixture(scope="module")

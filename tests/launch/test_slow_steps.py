@@ -43,6 +43,46 @@ def test_work_is_no_hang_and_a_step_that_timed_out_gets_longer(tmp_path):
     assert "it is working, which delays the restart (detection.user_stall_s)" in launch.shown
 
 
+GENERATING = """
+import ctypes, time
+import torch, torch.distributed as dist, ftrain
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+class Rollouts(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        for step in range(20):
+            if rank == 0 and step in (4, 7, 10, 13):  # no collective comes between these
+                time.sleep(6)
+            yield torch.ones(4)
+
+data = torch.utils.data.DataLoader(Rollouts(), batch_size=None)
+session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=20)
+for step, batch in session.steps():
+    if rank == 1 and step == 17 and ftrain.attempt().number == 2:
+        ctypes.PyDLL(None).sleep(600)  # a hang of another kind
+    model(batch).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.end_to_end
+@pytest.mark.waits
+def test_a_wait_that_has_ended_gets_as_long_at_later_steps_and_in_a_fast_forward(tmp_path):
+    """After the second restart, the fast-forward's waits add up to more than user_stall_s."""
+    timeouts = "detection.hang_s=3", "detection.loader_stall_s=3", "detection.user_stall_s=10"
+    with launched(tmp_path, GENERATING, "--local-nodes=2", *timeouts) as launch:
+        assert launch.wait(280) == 0
+    first, second = launch.events("incident")
+    assert (first["step"], second["step"]) == (4, 17)
+    assert first["cause"].endswith("(detection.loader_stall_s)")
+    assert second["cause"].endswith("without CPU time or I/O (detection.hang_s)")
+
+
 @pytest.mark.end_to_end
 @pytest.mark.waits
 def test_the_warning_does_not_interrupt_a_system_call(tmp_path):

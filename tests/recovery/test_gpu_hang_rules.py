@@ -21,7 +21,7 @@ SEEDS = range(6)
 
 
 class GpuJob(Job):
-    """Of 3 to 8 ranks, one of which is ``odd``. The hang timeout is 3 s."""
+    """Of 3 to 8 ranks, one of which is ``odd``. They share a host. The hang timeout is 3 s."""
 
     def __init__(self, seed, **settings):
         super().__init__(ranks=3 + seed % 6, seed=seed, **settings)
@@ -37,7 +37,7 @@ class GpuJob(Job):
     def gpu(self, rank, entered=7, waits="all_reduce", nbytes=64, group=None, **fields):
         """A GPU that has work, and whose host is some collectives ahead of it."""
         state = stalled(rank, entered, waits, nbytes, self.ranks, **{"gpu_stalled_s": 1} | fields)
-        counts = {"ahead": self.chance.randint(1, 9)} | (group or {})
+        counts = {"ahead": self.chance.randint(1, 9), "retry_s": 0} | (group or {})
         progress = replace(state.groups[0], enqueued=entered + counts["ahead"], **counts)
         return replace(state, groups=(progress,))
 
@@ -111,6 +111,7 @@ def a_long_kernel_on_all_gpus_is_restarted_only_as_a_last_resort(seed):
 def with_pair(state, other, entered, pending=False):
     """``state`` has entered so many transfers with the rank ``other``."""
     pair = GroupProgress(9, min(state.rank, other), abs(state.rank - other), 2, entered, 0)
+    pair = replace(pair, retry_s=0)
     more = (PendingCollective(9, entered, "recv", 4),) * pending
     return replace(state, groups=(*state.groups, pair), pending=(*state.pending, *more))
 

@@ -8,7 +8,7 @@ release it: libraries such as DeepEP wait for their peers inside their own kerne
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.diagnosis_messages import StalledRank
@@ -25,9 +25,16 @@ from ftrain.recovery.protocol.diagnosis.findings import (
     nodes_of,
 )
 from ftrain.recovery.protocol.diagnosis.links import LinkFault
+from ftrain.recovery.protocol.diagnosis.retries import Retries, retry_text
 from ftrain.recovery.protocol.diagnosis.wait_graph import Wait, WaitGraph
 from ftrain.recovery.protocol.timeouts import HANG_SHARE as HANG_SHARE
-from ftrain.recovery.protocol.timeouts import Timeout
+from ftrain.recovery.protocol.timeouts import (
+    LOADING,
+    WAIT_MARGIN,
+    EndedWaits,
+    Timeout,
+    may_be_warming_up,
+)
 
 _LOOP_PHASES = (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY)
 _LEFT_PHASES = (Phase.HOLDING, Phase.SAVING, Phase.STOPPED, Phase.FINISHED)  # launch no kernels
@@ -35,6 +42,8 @@ _CONNECT_TIMEOUTS = 5  # times user_stall_s for a host that is busy connecting, 
 _WATCHDOG_LEAD_S = 1.0  # where a node's watchdog has the same timeout, it reports first
 _SLOWEST_BYTES_PER_S = 10e6  # assumed until a group has shown more
 _SLOW_LINK_MARGIN = 8.0  # an all-reduce sends its bytes twice, and snapshots share the link
+_STALL_STEPS = 2  # median steps without progress, after which a collective is reported as stalled
+_OPEN_OPERATIONS = "open operations"  # the kind of wait that looks like a deadlock
 
 
 @dataclass(slots=True)
@@ -51,6 +60,12 @@ class HangRules:
     earlier_step_s: float = 0.0  # the median step before the restart; 0: unknown
     step: int = 0  # the job's, for suspects that have not stalled
     world_size: int = 0  # `node_of` lacks the ranks of nodes that have never reported
+    ended_waits: EndedWaits = field(default_factory=EndedWaits)
+    step_s: float = 0.0  # median
+    _retries: Retries = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._retries = Retries(self.graph, self.node_of)
 
     def judge(self) -> Diagnosis | None:
         """The hang that the evidence proves, if any."""
@@ -91,6 +106,86 @@ class HangRules:
             failures = failures_of(FailureKind.DESYNC, ranks, text, self.node_of)
             return replace(found, text=text, step=first.step, failures=failures, stacks_of=())
         return replace(found, location=location, failures=tuple(findings))
+
+    def retried(self) -> Diagnosis | None:
+        """The report on a stalled collective whose restart waits for NCCL's retries."""
+        if not self._retries.waits:
+            return None
+        in_transit = {id(wait) for wait in self.graph.stuck_in_transit()}
+        deadlocked = self.graph.deadlocked()
+        stall_s = max(self.config.hang_s, _STALL_STEPS * self.step_s)
+        impatient = replace(self, timeout_s=min(stall_s, self.timeout_s))
+        for wait in self._retries.waits:
+            if id(wait) not in in_transit and deadlocked.isdisjoint(wait.pending):
+                continue
+            states = [self.graph.stalled[rank] for rank in wait.members]
+            waited_s = self._in_transit_s(wait)
+            if waited_s <= impatient._transit_timeout(wait, states).seconds:
+                continue
+            if any(state.frozen for state in states):
+                continue
+            if wait.presumed and self._another_may_proceed(wait.members):
+                continue
+            timeout = self._transit_limit(wait, states)
+            text = (
+                f"{wait.name} has not completed for {waited_s:.1f} s, although "
+                f"{self._name(wait.members)} have all entered it. "
+                f"{retry_text(self._retries.of_ranks(wait.members))}, so ftrain waits until "
+                f"{timeout.seconds:.0f} s before it restarts the ranks ({timeout.setting})"
+            )
+            found = self._restart(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
+            return replace(found, location=Location.UNKNOWN, failures=(), stacks_of=())
+        return None
+
+    def follow_waits(self) -> None:
+        """Measure the waits that the rules time, to learn which of them end."""
+        if any(state.frozen for state in self.graph.stalled.values()):
+            return
+        for kind, seconds, state in self._timed_waits():
+            # Fast-forwarding repeats the data's waits in the first step, so those count.
+            first_step = state.first_step and kind != LOADING
+            warming_up = may_be_warming_up(self.hangs, state.step, first_step)
+            if state.phase in _LOOP_PHASES and not warming_up:
+                self.ended_waits.waiting(kind, seconds, state.rank, state.steps_done)
+
+    def _timed_waits(self) -> Iterator[tuple[str, float, StalledRank]]:
+        stalled = self.graph.stalled
+        for state in stalled.values():
+            if state.loading and not (state.gpu_stalled_s or self.graph.waits_of(state.rank)):
+                yield LOADING, min(state.idle_s, state.stalled_s), state
+        for rank, wait in self.graph.roots().items():
+            state = stalled[rank]
+            if state.gpu_stalled_s and not self.graph.may_wait_unseen(rank):
+                yield self._gpu_kind(rank, wait), min(state.gpu_stalled_s, state.stalled_s), state
+        for wait in self.graph.stuck_in_transit():
+            waited_s = self._in_transit_s(wait)
+            if not self._is_explained(wait, waited_s):
+                yield wait.operation.operation, waited_s, stalled[min(wait.pending)]
+        ranks, waits = self._cycles()
+        if waits and not _all_awaited(waits):
+            yield _OPEN_OPERATIONS, min(map(self._waited_s, waits)), stalled[min(ranks)]
+
+    def _is_explained(self, wait: Wait, waited_s: float) -> bool:
+        """Whether the wait has an allowance of its own, so that it says nothing about others."""
+        retry_s = self._retries.of_ranks(wait.members)
+        if self.link_fault is not None or (retry_s and waited_s <= retry_s + self.config.hang_s):
+            return True
+        if wait.presumed and self._another_may_proceed(wait.members):
+            return True
+        # In a step that has hung, and is the first after the restart, every operation is new.
+        first_step = self.graph.stalled[min(wait.pending)].first_step
+        connects = any(one.may_connect for one in wait.pending.values()) and not first_step
+        return connects or wait.sequence == 1 or WAIT_MARGIN * waited_s <= self._transfer_s(wait)
+
+    def _allowed(self, kind: str, timeout: Timeout) -> Timeout:
+        if not self.timeout_s:  # a watchdog's timeout has passed already
+            return timeout
+        return self.ended_waits.allow(self.config, kind, timeout)
+
+    def _with_retries(self, timeout: Timeout, ranks: Collection[int]) -> Timeout:
+        if not self.timeout_s:
+            return timeout
+        return timeout.with_retries(self.config, self._retries.of_ranks(ranks))
 
     def _timeout(self, key: str) -> Timeout:
         return Timeout.of(self.config, key)
@@ -178,10 +273,15 @@ class HangRules:
         if self.graph.stalled[rank].first_step:
             # Only the ranks before a restart can tell how long a step takes.
             earlier = Timeout(self.config.hang_steps * self.earlier_step_s, "detection.hang_steps")
-            return max(timeout, earlier if earlier.seconds else self._timeout("user_stall_s"), warn)
-        if not self._has_enqueued(rank, wait):
-            return max(timeout, warn)  # the host may be evaluating
-        return timeout
+            first = earlier if earlier.seconds else self._timeout("user_stall_s")
+            timeout = max(timeout, first, warn)
+        elif not self._has_enqueued(rank, wait):
+            timeout = max(timeout, warn)  # the host may be evaluating
+        return self._allowed(self._gpu_kind(rank, wait), timeout)
+
+    def _gpu_kind(self, rank: int, wait: Wait) -> str:
+        """An evaluation on one rank must not delay the verdict on a GPU that sticks in a step."""
+        return "GPU" if self._has_enqueued(rank, wait) else "GPU and host"
 
     def _has_enqueued(self, rank: int, wait: Wait) -> bool:
         """Whether the rank's host has enqueued an operation of the group beyond its GPU."""
@@ -214,8 +314,8 @@ class HangRules:
     def _in_transit(self) -> Diagnosis | None:
         for wait in self.graph.stuck_in_transit():
             states = [self.graph.stalled[rank] for rank in wait.members]
-            waited_s = min(self._waited_s(wait), *(state.stalled_s for state in states))
-            timeout = self._transit_timeout(wait, states)
+            waited_s = self._in_transit_s(wait)
+            timeout = self._transit_limit(wait, states)
             if waited_s <= timeout.seconds:
                 continue
             if wait.presumed and self._another_may_proceed(wait.members):
@@ -236,6 +336,16 @@ class HangRules:
             found = self._restart(Syndrome.COMMUNICATION_HANG, ranks, text, wait)
             return replace(found, location=fault.location, links=fault.links, nodes=fault.nodes)
         return None
+
+    def _in_transit_s(self, wait: Wait) -> float:
+        stalled_s = min(self.graph.stalled[rank].stalled_s for rank in wait.members)
+        return min(self._waited_s(wait), stalled_s)
+
+    def _transit_limit(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
+        timeout = self._transit_timeout(wait, states)
+        if self.link_fault is None or not self.link_fault.cut:
+            timeout = self._allowed(wait.operation.operation, timeout)
+        return self._with_retries(timeout, wait.members)
 
     def _transit_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
         if not self.timeout_s:
@@ -272,15 +382,21 @@ class HangRules:
         shown_s = _SLOW_LINK_MARGIN * nbytes / shown if shown else assumed_s
         return max(timeout_s, min(assumed_s, shown_s))
 
-    def _deadlock(self) -> Diagnosis | None:
+    def _cycles(self) -> tuple[set[int], list[Wait]]:
+        """The ranks that wait for each other, and the operations in which they do."""
         ranks = self.graph.deadlocked()
-        waits = [w for w in self.graph.waits if w.absent & ranks and ranks & w.pending.keys()]
+        return ranks, [w for w in self.graph.waits if w.absent & ranks and ranks & w.pending.keys()]
+
+    def _deadlock(self) -> Diagnosis | None:
+        ranks, waits = self._cycles()
         timeout = self._hang
-        if self.timeout_s and not all(one.awaited for w in waits for one in w.pending.values()):
+        if self.timeout_s and not _all_awaited(waits):
             # A rank may be computing meanwhile, or compiling.
             compiles = any(s.first_step and s.idle_s < 1 for s in self.graph.stalled.values())
             least = self._timeout("user_stall_s" if compiles else "user_warn_s")
-            timeout = max(self._extended(timeout, ranks), least)
+            timeout = self._allowed(_OPEN_OPERATIONS, max(self._extended(timeout, ranks), least))
+        # A collective that NCCL retries may have completed on some ranks, which have gone on.
+        timeout = self._with_retries(timeout, ranks)
         if not waits or min(map(self._waited_s, waits)) <= timeout.seconds:
             return None
         if any(wait.presumed for wait in waits) and self._another_may_proceed(ranks):
@@ -323,7 +439,7 @@ class HangRules:
             restartable = state.loading and not state.first_step and not self.hangs.at(state.step)
             timeout = self._extended(self._timeout("user_stall_s"), [rank])
             if restartable:
-                timeout = min(timeout, self._timeout("loader_stall_s"))
+                timeout = min(timeout, self._allowed(LOADING, self._timeout("loader_stall_s")))
             if restartable and idle_s > timeout.seconds:
                 text += f" ({timeout.setting})"
                 found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
@@ -374,6 +490,10 @@ class HangRules:
 
     def _name(self, ranks: Collection[int]) -> str:
         return name_ranks(ranks, self.node_of)
+
+
+def _all_awaited(waits: Iterable[Wait]) -> bool:
+    return all(one.awaited for wait in waits for one in wait.pending.values())
 
 
 def _call(wait: Wait, rank: int) -> str:

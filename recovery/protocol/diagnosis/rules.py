@@ -34,6 +34,7 @@ from ftrain.recovery.protocol.diagnosis.links import (
 from ftrain.recovery.protocol.diagnosis.stragglers import StragglerRules
 from ftrain.recovery.protocol.diagnosis.transfers import TransferRules
 from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
+from ftrain.recovery.protocol.timeouts import EndedWaits
 
 _STALE_POLLS = 6  # a node that has been silent for longer has no telemetry
 _OPEN_STEPS_MAX = 1024
@@ -71,7 +72,22 @@ class TimeSteps:
     nodes: tuple[int, ...]
 
 
-Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps
+@dataclass(frozen=True, slots=True)
+class ShareWaits:
+    """The agent of ``node`` lacks some of the waits that have ended by themselves."""
+
+    node: int
+    ended_waits: tuple[tuple[str, float], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StallEnded:
+    """A collective that was reported as stalled has completed."""
+
+    text: str
+
+
+Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps | ShareWaits | StallEnded
 
 
 class DiagnosisRules:
@@ -126,6 +142,9 @@ class _Generation:
         self._world_size = first.world_size
         self._poll_s = max(config.poll_s, telemetry_interval_s(first.world_size))
         self._hangs = first.hangs
+        self._ended_waits: EndedWaits = EndedWaits()
+        self._ended_waits.merge(previous._ended_waits.known if previous else ())
+        self._stall: tuple[Diagnosis, StalledRank] | None = None  # reported, with a waiting rank
         self._reports: dict[int, tuple[float, TelemetryReport]] = {}
         self._stalled_nodes: set[int] = set()
         self._quiet_nodes: set[int] = set()
@@ -165,7 +184,10 @@ class _Generation:
         elif findings or now_s - self._judged_s >= self._poll_s / 4:
             self._judged_s = now_s
             rules = self._hang_rules(now_s)
+            rules.follow_waits()
             found = rules.explain(findings) if findings else rules.judge()
+            if found is None or not found.failures:
+                yield from self._follow_stall(rules)
             quiet = self._quiet_ranks(now_s)
             self._backend_timeouts.observe(now_s, rules.graph, quiet)
             if (found := found or self._idle_ranks(quiet)) is None:
@@ -178,6 +200,32 @@ class _Generation:
             if not self.over and self._suspects_link and due and len(quiet) == self._world_size:
                 self._set_up_probed_s = now_s
                 yield from self._probe(now_s, urgent=True)
+
+    def _follow_stall(self, rules: HangRules) -> Iterator[Diagnosis]:
+        """Report once that the job waits for NCCL's retries, and keep the stall's length."""
+        if (found := rules.retried()) is None:
+            return
+        if self._stall is None:
+            yield found
+        self._stall = found, rules.graph.stalled[found.ranks[0]]
+
+    def _take_progress(self, report: TelemetryReport) -> Iterator[Output]:
+        """A completed step proves that the waits before it have ended by themselves."""
+        ranks = range(report.first_rank, report.first_rank + report.local_world)
+        self._ended_waits.merge(report.ended_waits)
+        for rank in ranks:
+            self._ended_waits.progressed(rank, report.steps_done)
+        if (known := self._ended_waits.known) != report.ended_waits:
+            yield ShareWaits(report.node, known)
+        if self._stall is not None:
+            found, state = self._stall
+            if state.rank in ranks and report.steps_done > state.steps_done:
+                self._stall = None
+                name = f"{found.evidence['operation']} {found.evidence['sequence']}"
+                yield StallEnded(
+                    f"the stall in {name} has ended after {found.evidence['waited_s']:.0f} s, "
+                    "and training continues without a restart"
+                )
 
     def _idle_ranks(self, quiet: list[QuietRank]) -> Diagnosis | None:
         """Ranks that were restarted behind a cut link are idle because of it."""
@@ -212,6 +260,7 @@ class _Generation:
         (self._stalled_nodes.add if report.stalled else self._stalled_nodes.discard)(report.node)
         (self._quiet_nodes.add if report.quiet else self._quiet_nodes.discard)(report.node)
         self._counts.add(report)
+        yield from self._take_progress(report)
         for digest in report.digests:
             if found := self.corruption.digest(digest):
                 if found.failures:
@@ -274,6 +323,8 @@ class _Generation:
             self._earlier_step_s,
             max(self._counts.newest, self._last_step + 1),
             self._world_size,
+            self._ended_waits,
+            step_s,
         )
 
     def _quiet_ranks(self, now_s: float) -> list[QuietRank]:

@@ -87,6 +87,7 @@ class CollectiveRecorder:
     """The bookkeeping behind the hooks; any thread may call it.
 
     ``on_unobservable`` gets each process group and device for which it has no evidence.
+    ``retry_s`` gives NCCL's retry time for a backend's name and some ranks.
     """
 
     def __init__(
@@ -94,7 +95,9 @@ class CollectiveRecorder:
         tables: RankTables,
         rank: int,
         on_unobservable: Callable[[Any, torch.device], None] = lambda pg, device: None,
+        retry_s: Callable[[str, list[int]], int] = lambda backend, ranks: 0,
     ) -> None:
+        self._retry_s = retry_s
         self._tables, self._rank, self._on_unobservable = tables, rank, on_unobservable
         self._lock = threading.RLock()
         # By id(), since a WeakKeyDictionary is slower.  An entry goes when its group does.
@@ -301,12 +304,13 @@ class CollectiveRecorder:
                 members = sorted((self._rank, group.ranks[peer]))
                 sender = self._rank if operation == _SEND else group.ranks[peer]
             name = identifier(group.name, group.backend, group.device_type, members, sender)
-            group.streams[key] = self._streams.get(name) or self._add_stream(name, members)
+            group.streams[key] = self._streams.get(name) or self._add_stream(name, group, members)
         return group.streams[key]
 
-    def _add_stream(self, name: int, members: list[int]) -> _Stream | None:
-        stride = stride_of(members)
-        if (row := self._tables.add_group(name, members[0], stride, len(members))) is None:
+    def _add_stream(self, name: int, group: _Group, members: list[int]) -> _Stream | None:
+        retry_s = self._retry_s(group.backend, members)
+        row = self._tables.add_group(name, members[0], stride_of(members), len(members), retry_s)
+        if row is None:
             return None
         return self._streams.setdefault(name, _Stream(row, time.monotonic_ns()))
 

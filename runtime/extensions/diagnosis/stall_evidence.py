@@ -18,6 +18,7 @@ from ftrain.comms.protocol.phases import Where
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
+from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.extensions.diagnosis import flight_recorder, wrapper
 from ftrain.runtime.extensions.diagnosis.flight_recorder import GPU_BACKEND, GPU_LAG_S, Entry
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
@@ -40,6 +41,7 @@ class _Group:
     number: int
     ranks: list[int]
     on_gpu: bool
+    retry_s: int = 0
     enqueued: int = 0
     bytes_per_s: int = 0
     open: list[Entry] = field(default_factory=list)  # of the training thread, oldest first
@@ -55,7 +57,9 @@ class StallEvidence:
         config: DetectionConfig,
         backends: tuple[str, ...],
         progress: GpuProgress,
+        retries: NcclRetries,
     ) -> None:
+        self._retries = retries
         self._page, self._tables = page, RankTables(page)
         self._config, self._backends, self._progress = config, backends, progress
         self._thread = threading.get_ident()
@@ -139,6 +143,7 @@ class StallEvidence:
                     new = _Group(_number(name, backend, ranks), ranks, backend == GPU_BACKEND)
                     if (group := self._groups.get((backend, name), new)).number != new.number:
                         group = new
+                    group.retry_s = self._retries.of_group(backend, ranks)
                     self._groups[backend, name] = group
                     self._take(group, own)
         self._is_read = True
@@ -220,6 +225,7 @@ def _progress(group: _Group, ahead: int) -> GroupProgress:
         backlog_bytes=0 if ahead else sum(entry.nbytes for entry in group.open),
         bytes_per_s=group.bytes_per_s,
         from_torch=True,
+        retry_s=group.retry_s,
     )
 
 

@@ -20,6 +20,7 @@ from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS, missing
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.base.process_group import backends, is_observable
@@ -84,7 +85,10 @@ class RankTelemetry:
         self._update_steps = 0  # since the newest boundary that could have a digest
         self._uncompared: int | None = None  # the boundary that the rank is at, if it has no digest
         self._tables = RankTables(page)
-        self._recorder = CollectiveRecorder(self._tables, self._rank, self._warn_of_backend)
+        retries = NcclRetries(environment)
+        self._recorder = CollectiveRecorder(
+            self._tables, self._rank, self._warn_of_backend, retries.of_group
+        )
         self._progress = GpuProgress(page)
         self._timer = StepTimer(role_of(models), self._add_step, self._world_size, self._progress)
         self.snapshot_wait = self._timer.snapshot_wait
@@ -107,7 +111,9 @@ class RankTelemetry:
         self._slowdown = self._sampler.slowdown
         self._untimed = range(0)  # the next steps, unless there is a reason to time them
         if readable:
-            self._evidence = StallEvidence(page, config.detection, readable, self._progress)
+            self._evidence = StallEvidence(
+                page, config.detection, readable, self._progress, retries
+            )
             self._timer.on_duration = self._slowdown.add
         device = gpu or torch.device("cpu")
         world = dist.group.WORLD

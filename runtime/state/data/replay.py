@@ -8,7 +8,7 @@ the epoch, and keeps the iterator that reproduces the item's digest.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 from ftrain.runtime.state.data.kept_attributes import KeptChanges
 from ftrain.runtime.state.data.parts import DataParts, Encoded
@@ -28,6 +28,8 @@ class RecordedIterator:
         shortcuts: False: resume by one replay from the start, and never from a cursor.
         log_all: keep the RNG state of the newest draws even if a full replay would reproduce it.
     """
+
+    discarded: ClassVar[int] = 0  # by all fast-forwards of this process
 
     def __init__(
         self,
@@ -119,6 +121,7 @@ class RecordedIterator:
             self._ended = next(self._iterator, _END) is _END
             self._parts.after_draw()
             self._count += not self._ended
+            RecordedIterator.discarded += 1
         if self._count < count:
             self._expected = self._parts.random()
             self._kept.look()

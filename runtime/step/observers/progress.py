@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from torch.optim import Optimizer
 
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
+from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime.base.nccl_retries import NcclRetries
+from ftrain.runtime.base.process_group import backends
 from ftrain.runtime.base.stop_signals import STOPS
+from ftrain.runtime.state.data.replay import RecordedIterator
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.monitor.step_counter import stop_counting
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
@@ -22,6 +26,12 @@ class _ProgressObserver(StepObserver):
     """Writes phases, step counts and snapshot costs to the telemetry page, for the agent."""
 
     _lifecycle: StepControl
+
+    def ready(self) -> None:
+        environment = self._generation.environment
+        backend, ranks = backends().get("cuda", ""), range(environment.world_size)
+        self._page[Word.NCCL_RETRY_S] = NcclRetries(environment).of_group(backend, ranks)
+        self._generation.polls.append(partial(_publish_fast_forward, self._page))
 
     def restored(self) -> None:
         self._generation.report_start(self._run.step, saved=True)
@@ -79,3 +89,8 @@ class _ProgressObserver(StepObserver):
         page[Word.FIRST_STEP_NS] = page[Word.FIRST_STEP_NS] or now_ns
         if self._run.finished:
             STOPS.forget_loop()
+
+
+def _publish_fast_forward(page: TelemetryPage) -> None:
+    """Each batch is progress, so that the waits of a whole epoch don't add up to one stall."""
+    page[Word.FAST_FORWARDED] = RecordedIterator.discarded
