@@ -665,9 +665,9 @@ def test_the_orders_end_although_a_rank_stays_slow_and_the_sample_then_gives_its
 
 
 def presumed(state):
-    """As torch's flight recorder shows a GPU's collective."""
+    """As torch's flight recorder shows a GPU's collective within one host."""
     pending = tuple(replace(one, presumed=True, first_use=False) for one in state.pending)
-    groups = tuple(replace(one, from_torch=True) for one in state.groups)
+    groups = tuple(replace(one, from_torch=True, retry_s=0) for one in state.groups)
     return replace(state, pending=pending, groups=groups, gpu_stalled_s=10.0)
 
 

@@ -74,7 +74,7 @@ def test_reading_torchs_recorder_is_no_progress_but_a_change_of_its_counters_is(
     page = TelemetryPage(-1)
     tracker, tables = StallTracker(page), RankTables(page)
     watch(tracker, range(5))
-    group = GroupProgress(7, 0, 1, 2, 5, 4, 0, 64, 1000, from_torch=True)
+    group = GroupProgress(7, 0, 1, 2, 5, 4, 0, 64, 1000, from_torch=True, retry_s=30)
     pending = PendingCollective(7, 5, "gather", 64, awaited=False, first_use=True, presumed=True)
     tables.set_read_groups([(group, pending)])
     state = watch(tracker, range(5, 9))
