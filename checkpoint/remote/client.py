@@ -26,7 +26,7 @@ from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import ObjectStoreError, StoreUnreachableError
 from ftrain.comms.links import LocalLink
 from ftrain.comms.process import describe_returncode, scheduler_times_s, start_module
-from ftrain.comms.syscalls import pidfd_open, pidfd_send_signal
+from ftrain.comms.process_handle import ProcessHandle
 
 Watch = Callable[[int, Callable[[int], None]], None]
 
@@ -237,9 +237,9 @@ class _Process:
             ours.close()
             raise
         self.pid = self._popen.pid
-        self._pidfd = pidfd_open(self.pid)
+        self._handle = ProcessHandle(self.pid)
         if watch is None:
-            self._loop.add_reader(self._pidfd, self._ended)
+            self._handle.when_ended(self._ended)
         else:
             watch(self.pid, self._reaped)
         self.link = LocalLink(ours, on_message, lambda _: self.kill())
@@ -247,8 +247,7 @@ class _Process:
     def kill(self) -> None:
         """SIGKILL it; it is reaped when it is gone."""
         self.link.close()
-        if self._pidfd >= 0:  # not reaped yet, so there is something to signal
-            pidfd_send_signal(self._pidfd, signal.SIGKILL)
+        self._handle.send(signal.SIGKILL)
 
     def _reaped(self, status: int) -> None:
         self._popen.returncode = os.waitstatus_to_exitcode(status)
@@ -257,9 +256,7 @@ class _Process:
     def _ended(self) -> None:
         self.link.drain()  # its last messages
         self.link.close()
-        self._loop.remove_reader(self._pidfd)
-        os.close(self._pidfd)
-        self._pidfd = -1
+        self._handle.close()
         code = self._popen.poll()
         self.gone.set_result(None)
         self._on_end(self, describe_returncode(code if code is not None else 0))

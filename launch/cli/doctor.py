@@ -21,7 +21,8 @@ from ftrain.comms.errors import StateError, UsageError
 from ftrain.comms.host_memory import available_memory_bytes
 from ftrain.comms.numa import memory_nodes
 from ftrain.comms.process import become_subreaper
-from ftrain.comms.syscalls import memfd_create, pidfd_open
+from ftrain.comms.process_handle import ProcessHandle
+from ftrain.comms.syscalls import memfd_create
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
 from ftrain.runtime.base.config.installation import require_hydra
@@ -128,7 +129,7 @@ def _torch(source: bytes) -> Iterator[Finding]:
 
 def _kernel() -> Iterator[Finding]:
     yield _tried("memfd", "snapshots live in memory files", _make_memory_file)
-    yield _tried("pidfd", "helper processes are watched and signalled safely", _open_pidfd)
+    yield _pidfd()
     yield _tried("subreaper", "nothing is left behind", become_subreaper)
 
 
@@ -136,8 +137,11 @@ def _make_memory_file() -> None:
     os.close(memfd_create("ftrain-doctor"))
 
 
-def _open_pidfd() -> None:
-    os.close(pidfd_open(os.getpid()))
+def _pidfd() -> Finding:
+    with ProcessHandle(os.getpid()) as own:
+        if own.is_pidfd:
+            return Finding("ok", "pidfd", "helper processes are watched and signalled safely")
+    return Finding("note", "pidfd", "not available, so processes are watched through /proc")
 
 
 def _tried(subject: str, message: str, attempt: Callable[[], None]) -> Finding:

@@ -1,7 +1,7 @@
 """Takes the job from torchrun and DeepSpeed at the point where they would start their workers.
 
 By then they have parsed their options and built the environment, and so has whatever called them:
-Accelerate, Fabric and TRL end in torchrun's ``run``.
+Accelerate, Fabric, TRL and torchtune end in torchrun's ``run``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ftrain.runtime.base.config.option_values import count_ranks
 from ftrain.runtime.base.patching.patches import Patches
 
 _Call = Callable[..., Any]
-_PROGRAM = ("training_script", "training_script_args", "use_env")
+_PROGRAM = ("training_script", "training_script_args")
 _RENDEZVOUS = ("master_addr", "master_port", "rdzv_endpoint", "rdzv_backend", "rdzv_conf")
 _TORCHRUN, _ACCELERATE = "torch.distributed.run", "accelerate.commands.launch"
 _DEEPSPEED = "deepspeed.launcher.runner"
@@ -85,7 +85,9 @@ def _refusing(problem: str) -> _Call:
 def _torchrun(run: _Call, args: Any) -> Any:
     parser = sys.modules[_TORCHRUN].get_args_parser()
     defaults = vars(parser.parse_args(["script"]))
-    given = {name: value for name, value in vars(args).items() if value != defaults.get(name)}
+    # A command may add options of its own, which torchrun's run() does not read.
+    values = {name: getattr(args, name, default) for name, default in defaults.items()}
+    given = {name: value for name, value in values.items() if value != defaults[name]}
     ranks = str(args.nproc_per_node)
     given["nproc_per_node"] = ranks if ranks.isdigit() else count_ranks("--nproc-per-node", ranks)
     if args.standalone or set(str(args.nnodes).split(":")) == {"1"}:

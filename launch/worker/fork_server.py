@@ -13,7 +13,6 @@ import gc
 import importlib
 import io
 import os
-import select
 import signal
 import sys
 import threading
@@ -40,7 +39,7 @@ from ftrain.comms.process import (
     ignore_stop_signals,
     set_oom_score_adj,
 )
-from ftrain.comms.syscalls import pidfd_open
+from ftrain.comms.process_handle import ProcessHandle
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker import rank_main
 from ftrain.launch.worker.import_checks import thread_count
@@ -296,6 +295,9 @@ class ForkServer:
                 os.setsid()
                 _bind_to_agent(self._agent_pid, self._copy_pid)
                 serve_store(self._socket, request.bind)
+            except Exception as error:  # the root of the store's process: nobody else can tell
+                why = f"the store's process can't start: {type(error).__name__}: {error}"
+                self._socket.send(StoreServed(0, 0, why))
             finally:
                 os._exit(1)
         os._exit(0)
@@ -414,11 +416,9 @@ def _on_stop_signal(number: int, frame: types.FrameType | None) -> None:
 def _bind_to_agent(agent_pid: int, copy_pid: int) -> None:
     """Wait until the server's copy has exited and the agent has adopted this process, then set
     the parent-death signal.  If the agent is already dead, this process kills itself."""
-    with suppress(ProcessLookupError):
-        watched = pidfd_open(copy_pid)
+    with suppress(ProcessLookupError), ProcessHandle(copy_pid) as copy:
         if os.getppid() == copy_pid:
-            select.select([watched], [], [], 10.0)
-        os.close(watched)
+            copy.wait(10.0)
     die_with_parent(agent_pid)
 
 

@@ -28,7 +28,8 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.local import LocalSocket
 from ftrain.comms.process import describe_exit, die_with_parent, set_oom_score_adj
-from ftrain.comms.syscalls import memfd_create, pidfd_open
+from ftrain.comms.process_handle import ProcessHandle
+from ftrain.comms.syscalls import memfd_create
 from ftrain.launch.worker.import_checks import (
     ImportEffects,
     set_ranks,
@@ -149,13 +150,14 @@ class Preloader:
             server = os.getpid()
             if (child := os.fork()) == 0:
                 self._trial(server, batches, late, report.write)
-            with open(pidfd_open(child), "rb", buffering=0) as ended:
-                readable = select.select([ended.fileno(), agent.fileno()], [], [])[0]
+            with ProcessHandle(child) as trial:
+                trial.wait(unless_readable=agent.fileno())
+            interrupted = bool(select.select([agent.fileno()], [], [], 0)[0])
             os.kill(child, signal.SIGKILL)
             with suppress(OSError):
                 os.killpg(child, signal.SIGKILL)  # what its imports have started
             status = os.waitpid(child, 0)[1]
-            if agent.fileno() in readable:
+            if interrupted:
                 return None
             report.seek(0)
             *passed, problem = report.read().decode().split("\n")

@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 from pathlib import Path
-from types import TracebackType
 
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.process import start_ticks, stat_fields
-from ftrain.comms.syscalls import pidfd_getfd, pidfd_open, pidfd_send_signal
+from ftrain.comms.process_handle import ProcessHandle
 from ftrain.recovery.node_file import NodeFile
 
 _SCANS_MAX = 100
 _CGROUP_MOUNT = Path("/sys/fs/cgroup")
 
 
-class TargetProcess:
-    """One process, held by a pidfd.
+class TargetProcess(ProcessHandle):
+    """A process that still runs.
 
     Raises ProcessLookupError if it is gone, or if ``start`` (ticks since boot) shows a reused pid.
     """
 
     def __init__(self, pid: int, start: int | None = None) -> None:
-        self.pid = pid
-        self._fd = pidfd_open(pid)
+        super().__init__(pid)
         try:
             later = start is not None and start_ticks(pid) != start
         except ProcessLookupError:
@@ -33,41 +30,6 @@ class TargetProcess:
         if later or self.ended:
             self.close()
             raise ProcessLookupError(f"process {pid} is gone")
-
-    @property
-    def ended(self) -> bool:
-        """Whether it has ended (its parent may not have noticed yet)."""
-        watched = select.poll()
-        watched.register(self._fd, select.POLLIN)
-        return bool(watched.poll(0))
-
-    def send(self, number: signal.Signals) -> None:
-        """Send a signal, unless it is gone."""
-        try:
-            pidfd_send_signal(self._fd, number)
-        except ProcessLookupError:
-            pass
-
-    def duplicate(self, fd: int) -> int:
-        """A new descriptor for the process's descriptor ``fd``; raises OSError."""
-        return pidfd_getfd(self._fd, fd)
-
-    def close(self) -> None:
-        """Close the pidfd."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
-
-    def __enter__(self) -> TargetProcess:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.close()
 
 
 def freeze_node(file: NodeFile) -> list[TargetProcess]:
