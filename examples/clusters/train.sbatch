@@ -59,6 +59,10 @@ saved_steps() { events '"kind":"published"' "$@" | grep -o '"step":[1-9][0-9]*';
 saved_before=$(saved_steps 0)
 made_progress() { saved_steps | grep -qvxFf <(echo "$saved_before"); }
 
+# The run's newest end.  An allocation may have none of its own, and the hosts' clocks may differ.
+last_end() { grep -s '"kind":"end"' "$run_dir/events.jsonl" | tail -n 1; }
+end_before=$(last_end)
+
 requeued=false
 requeue() {
     for _ in 1 2 3 4 5; do # the controller may be busy
@@ -95,8 +99,9 @@ srun "${tolerant[@]}" --job-name=watch --output=/dev/null --nodes=$watchers --nt
     done' watch "$head" &
 
 # The grace period fits into the warning of --signal. Slurm never adds a node to a running job,
-# so there is little use in waiting for one.
-srun "${tolerant[@]}" "${container[@]}" --open-mode=append --output=slurm-%j-node%n.out \
+# so there is little use in waiting for one.  A site's default binding may give a task one CPU, even
+# with --exclusive.  --cpu-bind=none gives it all that the job has on its node, of whatever size.
+srun "${tolerant[@]}" "${container[@]}" --cpu-bind=none --open-mode=append --output=slurm-%j-node%n.out \
     ftrain launch --run-dir="$run_dir" --nnodes=$((SLURM_JOB_NUM_NODES - spares)) \
     --spares="$spares" --nproc-per-node="${RANKS_PER_NODE:-gpu}" \
     --rdzv-endpoint="${endpoint:-$head}:29400" --rdzv-id="$SLURM_JOB_ID" \
@@ -107,11 +112,12 @@ while kill -0 $launch 2>/dev/null; do sleep 0.3; done
 wait $launch
 code=$?
 
-# srun reports its tasks' highest code, which may be that of one drained or killed node.
-# The event log has the job's own.
-if ((code >= 75)) && [[ -e $run_dir/events.jsonl ]]; then
-    recorded=$(events '"kind":"end"' | sed -n '$s/.*"exit_code":\([0-9]*\).*/\1/p')
-    code=${recorded:-$code}
+# srun reports its tasks' highest code, which may be that of one drained or killed node, or 1 after
+# any kill for lack of memory.  The event log has the job's own.
+if [[ $(last_end) != "$end_before" && $(last_end) =~ \"exit_code\":([0-9]+) ]]; then
+    recorded=${BASH_REMATCH[1]}
+    ((recorded == code)) || echo "srun exited with $code, but ftrain recorded $recorded" >&2
+    code=$recorded
 fi
 
 # Slurm sends the warning of --signal up to a minute early, and ftrain may stop before it.

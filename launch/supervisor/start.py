@@ -74,6 +74,7 @@ from ftrain.launch.common.script import Script, check_program, check_script
 from ftrain.launch.common.size_limits import require_supported_size
 from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.command import Command
+from ftrain.launch.supervisor.cores import core_notes
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
 from ftrain.launch.supervisor.found_job import (
     check_job,
@@ -166,6 +167,9 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     _check_spares(settings)
     check_interfaces(config.snapshot.interfaces)
     _check_room(settings, max(1, config.fleet.groups))
+    if not config.fleet.directory:  # else the fleet's launch has warned
+        notes = core_notes(settings, max(1, config.fleet.groups))
+        request = dataclasses.replace(request, notes=(*request.notes, *notes))
     require_supported_size(settings)
     virtual_device(settings, settings.nproc_per_node - 1)  # raises if there are too few GPUs
     for number in request.stop_signals:  # not as SIGTERM, which may only drain this node

@@ -28,13 +28,13 @@ SlurmdTimeout=20
 MessageTimeout=20
 KillWait=60
 ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
 DefMemPerNode=1
 MpiDefault=none
 MailProg=/bin/true
 SchedulerParameters=sched_interval=2,batch_sched_delay=0
 PartitionName=all Nodes=ALL Default=YES
 """
+BINDING = "TaskPlugin=task/affinity\nTaskPluginParam=autobind=threads\n"
 PROGRAMS = ("slurmctld", "slurmd", "sbatch", "munged", "unshare", "nsenter", "ip")
 NAMESPACES = ("--net", "--mount", "--uts")
 
@@ -44,9 +44,12 @@ def _with_address(number):
 
 
 class SlurmCluster:
-    """The nodes are n0, n1 and so on. Those in ``loopback_names`` map their name to 127.0.1.1."""
+    """The nodes are n0, n1 and so on. Those in ``loopback_names`` map their name to 127.0.1.1.
 
-    def __init__(self, folder: Path, nodes: int, loopback_names=()) -> None:
+    With ``bound_cpus``, the nodes have that many CPUs each, and a task gets one by default.
+    """
+
+    def __init__(self, folder: Path, nodes: int, loopback_names=(), bound_cpus=()) -> None:
         if os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)):
             pytest.skip("needs root and the packages slurm-wlm and munge, which .ci/run installs")
         self.folder, self.nodes = folder, [f"n{number}" for number in range(nodes)]
@@ -55,6 +58,7 @@ class SlurmCluster:
         self._processes: dict[str, subprocess.Popen] = {}
         self._control: list[str] = []
         self._loopback_names = loopback_names
+        self._bound_cpus = bound_cpus
 
     def __enter__(self):
         try:
@@ -76,10 +80,13 @@ class SlurmCluster:
         folder = self.folder
         (folder / "state").mkdir(parents=True)
         hosts, config = "127.0.0.1 localhost\n192.0.2.1 control\n", CONFIG.format(folder=folder)
+        config += BINDING if self._bound_cpus else "TaskPlugin=task/none\n"
         for number, name in enumerate(self.nodes):
             (folder / name).mkdir()
             hosts += f"192.0.2.{10 + number} {name}\n"
-            config += f"NodeName={name} CPUs=1\n"
+            config += (
+                f"NodeName={name} CPUs={self._bound_cpus[number] if self._bound_cpus else 1}\n"
+            )
         (folder / "hosts").write_text(hosts)
         (folder / "slurm.conf").write_text(config)
         (folder / "munge.key").touch(0o600)

@@ -70,13 +70,14 @@ def write(path, records):
             events.write_event(log, event)
 
 
-def allocation(folder, code, records, left_s=3600, option="-m", **variables):
+def allocation(folder, code, records, left_s=3600, option="-m", skew_s=0, **variables):
     """Run the script after an allocation that has saved step 10; returns its exit code."""
     log = folder / "run" / variables.get("GROUP", "") / "events.jsonl"
     log.parent.mkdir(parents=True)
     write(log, [TRAINED, WARNED, saved(10), ended(75)])
-    log.write_text(re.sub(r'"wall_s":\d+', '"wall_s":1', log.read_text()))
     began_s = int(time.time())
+    earlier_s = began_s - 60 + skew_s  # by the clock of that allocation's first node
+    log.write_text(re.sub(r'"wall_s":\d+', f'"wall_s":{earlier_s}', log.read_text()))
     write(folder / "new.jsonl", records)
     for name, text in TOOLS.items():
         (folder / name).write_text(f"#!/bin/bash\n{text}\n")
@@ -100,3 +101,14 @@ def test_whether_an_allocation_is_requeued(tmp_path, case):
 def test_the_code_of_a_killed_node_is_not_the_jobs(tmp_path):
     assert allocation(tmp_path, 137, [saved(20), ended(0)], NODES=0) == 0
     assert not (tmp_path / "calls").exists()
+
+
+@pytest.mark.parametrize(("recorded", "requeues"), [(0, False), (2, False), (75, True)])
+def test_the_recorded_code_wins_over_that_of_an_oom_kill(tmp_path, recorded, requeues):
+    assert allocation(tmp_path, 1, [saved(20), ended(recorded)]) == recorded
+    assert (tmp_path / "calls").exists() == requeues
+
+
+@pytest.mark.parametrize("code", [1, 137])
+def test_an_earlier_allocations_code_is_not_taken_whatever_its_clock_said(tmp_path, code):
+    assert allocation(tmp_path, code, [TRAINED], skew_s=600) == code

@@ -135,6 +135,22 @@ def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
     assert run.events("published")[-1]["version"]["step"] == run.steps()[-1] + 1
 
 
+def test_the_job_gets_its_nodes_cores_whatever_the_default_binding(tmp_path, tmp_path_factory):
+    if not {0, 1} <= os.sched_getaffinity(0):
+        pytest.skip("needs the CPUs 0 and 1")
+    count = "env -u OMP_NUM_THREADS nproc"
+    (tmp_path / "bin").mkdir()
+    (ftrain := tmp_path / "bin/ftrain").write_text(f"#!/bin/sh\n{count} > cores-$(hostname)\n")
+    ftrain.chmod(0o755)
+    with SlurmCluster(tmp_path_factory.mktemp("slurm"), 2, bound_cpus=(2, 1)) as slurm:
+        assert slurm.run("srun", "--exclusive", "-n1", "-wn0", *count.split()) == "1"
+        run = SlurmRun(tmp_path, slurm)
+        run.submit(spares=0, PATH=f"{ftrain.parent}:{PATH}")
+        run.ends("COMPLETED", restarts=0)
+    assert int((tmp_path / "cores-n0").read_text()) >= 2
+    assert int((tmp_path / "cores-n1").read_text()) >= 1  # the smaller node has not been refused
+
+
 @pytest.mark.timeout(600)
 def test_without_a_warning_the_job_stops_before_its_extended_limit(run):
     run.submit("launch.stop_grace_s=30", spares=0, options=["--time=2", NO_WARNING])
