@@ -17,6 +17,7 @@ _NUMBERS = {
 }
 _PWRITE = {"x86_64": 18, "aarch64": 68}
 _MBIND = {"x86_64": 237, "aarch64": 235}
+_PIDFD = {"pidfd_send_signal": 424, "pidfd_open": 434, "pidfd_getfd": 438}
 _NO_NEW_PRIVILEGES, _SECCOMP, _FILTER = 38, 22, 2
 _LOAD, _IF_EQUAL, _RETURN, _ERRNO, _ALLOW = 0x20, 0x15, 0x06, 0x50000, 0x7FFF0000
 
@@ -27,6 +28,7 @@ PLAIN_MOUNT = {
     "fallocate": errno.EOPNOTSUPP,
     "renameat2": errno.EINVAL,
 }
+OLD_KERNEL = dict.fromkeys(_PIDFD, errno.ENOSYS)
 
 
 def thread_without(calls: Mapping[str, int]) -> ThreadPoolExecutor:
@@ -34,7 +36,7 @@ def thread_without(calls: Mapping[str, int]) -> ThreadPoolExecutor:
     machine = platform.machine()
     if machine not in _NUMBERS:
         pytest.skip(f"the system call numbers of {machine} are not known")
-    numbers = _NUMBERS[machine] | {"pwrite": _PWRITE[machine], "mbind": _MBIND[machine]}
+    numbers = _NUMBERS[machine] | {"pwrite": _PWRITE[machine], "mbind": _MBIND[machine]} | _PIDFD
     program = [(_LOAD, 0, 0, 0)]
     for name in calls.keys() & numbers.keys():
         program += [(_IF_EQUAL, 0, 1, numbers[name]), (_RETURN, 0, 0, _ERRNO | calls[name])]

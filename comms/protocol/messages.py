@@ -81,6 +81,7 @@ class FailureKind(StrEnum):
     LOSS = "loss"  # not finite soon after a restore
     OOM = "oom"  # killed for lack of host memory
     MEMORY = "memory"  # no memory for a snapshot
+    NO_MANAGER = "no_manager"  # its node's snapshot manager can't start
     FORK = "fork"  # it could not be started
     STOPPED = "stopped"  # as by SIGSTOP
     GIL = "gil"  # a thread holds the GIL

@@ -60,6 +60,7 @@ class ForkServerClient:
         on_ready: a server has imported everything; called before ranks are asked of it.
         on_store: the answer to a :class:`StoreRequest`.
         notify: receives the kind and text of each notice.
+        on_hopeless: no server has ever worked here, and none follows; receives an error message.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class ForkServerClient:
         on_ready: Callable[[], None],
         on_store: Callable[[StoreServed], None],
         notify: Callable[[str, str], None],
+        on_hopeless: Callable[[str], None] = lambda why: None,
     ) -> None:
         launch = job.config.launch
         # With a virtual local rank, an import in the server would see other GPUs than in a rank.
@@ -124,6 +126,8 @@ class ForkServerClient:
             on_refused=lambda why: notify(
                 "warning", f"the fork server can't be started ({why}): retrying"
             ),
+            name="fork server",
+            on_hopeless=on_hopeless,
         )
 
     @property
@@ -213,6 +217,7 @@ class ForkServerClient:
 
     def _received(self, message: Any, fds: list[int]) -> None:
         close_all(fds)
+        self._process.has_worked = True  # it is silent until it has imported torch
         if isinstance(message, Forked):
             if self._request is not None and message.epoch == self._request.epoch:
                 self._left.discard(message.rank)
@@ -319,7 +324,8 @@ class ForkServerClient:
             self._replacing = False
             self._on_change()
             return
-        self._notify("info", f"the fork server ended ({how}); ranks are unaffected")
+        if self._process.has_worked:
+            self._notify("info", f"the fork server ended ({how}); ranks are unaffected")
         self._on_change()
         self._on_down(how)
         if self._asked:

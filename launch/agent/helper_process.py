@@ -1,8 +1,12 @@
-"""A process that serves an agent over a local socket, started again whenever it dies."""
+"""A process that serves an agent over a local socket, started again whenever it dies.
+
+One that has never worked here is given up after a few tries.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -10,6 +14,7 @@ from ftrain.comms import local
 from ftrain.comms.links import LocalLink
 from ftrain.comms.process import describe_exit
 from ftrain.launch.agent.reaper import Reaper
+from ftrain.launch.common.cannot_start import crash_loop_text
 
 _HEALTHY_S = 10.0  # having lived so long, its death is no crash loop
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 5.0  # before the next start, in a crash loop
@@ -25,6 +30,8 @@ class HelperProcess:
         on_message: called with each message and its descriptors, which it has to close.
         on_down: the process ended, and how; another one follows.
         on_refused: the next one can't be started, and why; it is tried until it can.
+        name: follows "the" in messages.
+        on_hopeless: none has ever worked, and none follows; receives an error message.
     """
 
     def __init__(
@@ -37,8 +44,13 @@ class HelperProcess:
         on_message: Callable[[Any, list[int]], None],
         on_down: Callable[[str], None],
         on_refused: Callable[[str], None],
+        name: str = "helper process",
+        on_hopeless: Callable[[str], None] = lambda why: None,
     ) -> None:
         self.pid = 0  # 0: none runs at this moment
+        self.has_worked = False  # the owner sets it
+        self._failed_starts = 0
+        self._name = name
         self._module = module
         self._environment = environment
         self._reaper = reaper
@@ -46,6 +58,7 @@ class HelperProcess:
         self._on_message = on_message
         self._on_down = on_down
         self._on_refused = on_refused
+        self._on_hopeless = on_hopeless
         self._loop = asyncio.get_running_loop()
         self._link: LocalLink | None = None
         self._started_s = 0.0
@@ -118,7 +131,14 @@ class HelperProcess:
         self._unlink()
         if self._closed:
             return
+        how, killed = describe_exit(status), os.WIFSIGNALED(status)
+        if not self.has_worked:
+            self._failed_starts += 1
+            if why := crash_loop_text(self._name, how, self._failed_starts, killed=killed):
+                self._closed = True
+                self._on_hopeless(why)
+                return
         crash_loop = self._loop.time() - self._started_s < _HEALTHY_S
         self._loop.call_later(self._pause_s, self._start_again)
         self._pause_s = max(_PAUSE_S_MIN, min(2 * self._pause_s, _PAUSE_S_MAX)) * crash_loop
-        self._on_down(describe_exit(status))
+        self._on_down(how)

@@ -50,6 +50,7 @@ from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.rescue import Rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.uploader import Uploader
+from ftrain.launch.common.cannot_start import CannotStartError
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.host_names import own_name, with_hosts
@@ -100,8 +101,8 @@ class Agent:
             on_boundaries=lambda step, counts: self._ranks.monitor.boundaries(step, counts),
             on_change=self._write_node_file,
             on_usage_error=lambda why: self._fail(UsageError(why)),
+            on_no_manager=self._no_manager,
         )
-        self._manager = self._snapshots.manager
         self._ranks: RankRunner = RankRunner(
             job,
             self._machine,
@@ -110,6 +111,7 @@ class Agent:
             self._reaper,
             self._snapshots,
             on_change=self._write_node_file,
+            on_no_server=lambda why: self._fail(CannotStartError(why)),
         )
         self._hardware = self._open_hardware()
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
@@ -135,8 +137,8 @@ class Agent:
         self._loop.set_exception_handler(self._unexpected)
         for number in STOP_SIGNALS:
             self._loop.add_signal_handler(number, self._signalled, number.name)
-        if self._manager is not None:
-            self._manager.start()
+        if self._snapshots.manager is not None:
+            self._snapshots.manager.start()
         self._ranks.fork_server.start()
         self._follow_hardware()
         tasks = [
@@ -183,6 +185,11 @@ class Agent:
         report = self._machine.report
         return report.state in AT_REST or report.exiting_epoch >= 0
 
+    def _no_manager(self, why: str) -> None:
+        """The job goes on without snapshots, if its ranks can write checkpoints instead."""
+        if not self._job.config.checkpoint.enabled:
+            self._fail(CannotStartError(f"{why}: fix that, or launch with snapshot=off"))
+
     def _core_cut(self, pid: int) -> None:
         text = (
             f"node {self._node}: the core dump of process {pid} has stalled, and is cut off: check "
@@ -193,8 +200,8 @@ class Agent:
     async def _clean_up(self) -> None:
         self._ranks.stores.close()
         self._ranks.fork_server.close()
-        if self._manager is not None:
-            self._manager.close()
+        if self._snapshots.manager is not None:
+            self._snapshots.manager.close()
         if not await self._reaper.kill_all():
             node = with_hosts(f"node {self._node}", own_name(self._job))
             print(f"ftrain: {node}: a process can't be killed", file=sys.stderr)
@@ -225,6 +232,7 @@ class Agent:
         while True:
             await asyncio.sleep(TICK_S)
             self._ranks.report_progress()
+            self._ranks.check_manager()
             running = self._ranks.group if self._ranks.running else None
             self._machine.transferring(self._snapshots.transfers.sample(running, self._loop.time()))
             self._driver.tick()
@@ -269,13 +277,13 @@ class Agent:
         self._driver.pump()
 
     def _write_node_file(self) -> None:
-        group = self._ranks.group
+        group, manager = self._ranks.group, self._snapshots.manager
         file = NodeFile(
             node=self._node,
             incarnation=self._incarnation,
             epoch=group.epoch if group is not None else 0,
             agent_pid=os.getpid(),
-            smp_pid=self._manager.pid if self._manager is not None else 0,
+            smp_pid=manager.pid if manager is not None else 0,
             worker_server_pid=self._ranks.fork_server.pid,
             ranks=group.listing() if group is not None else (),
             rescue=self._rescue_text,

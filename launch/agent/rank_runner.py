@@ -57,6 +57,7 @@ from ftrain.launch.agent.ranks import (
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.slow_exits import SlowExits
+from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.standby import StandbyRanks
 from ftrain.launch.common.exits import exits_by_itself
@@ -91,7 +92,8 @@ _NO_SESSION = (
 class RankRunner:
     """Performs the state machine's effects on ranks, and reports their progress and exits to it.
 
-    ``on_change`` is called when the ranks or the fork server have new process ids.
+    ``on_change`` is called when the ranks or the fork server have new process ids, and
+    ``on_no_server`` with an error message if the fork server can't start.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class RankRunner:
         snapshots: NodeSnapshots,
         *,
         on_change: Callable[[], None],
+        on_no_server: Callable[[str], None] = lambda why: None,
     ) -> None:
         self._job = job
         self._node = machine.report.node
@@ -114,7 +117,6 @@ class RankRunner:
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self._snapshots = snapshots
-        self._manager = snapshots.manager
         self._pump = OutputPump(self._output_trouble, job.config.launch)
         self._error_files = FileQueue("ftrain-error-files")
         self._pages = PageStore()
@@ -130,6 +132,7 @@ class RankRunner:
             on_ready=lambda: self.stores.server_ready(),
             on_store=lambda served: self.stores.served(served),
             notify=self._notify,
+            on_hopeless=on_no_server,
         )
         self.stores = GroupStores(
             self.fork_server,
@@ -161,6 +164,10 @@ class RankRunner:
         self.monitor = RankMonitor(job, self._node, coordinator, self._report_hang)
         self._links = RankLinks(self._from_rank)
         machine.warming(True)
+
+    @property
+    def _manager(self) -> SnapshotManagerClient | None:
+        return self._snapshots.manager
 
     @property
     def running(self) -> bool:
@@ -219,6 +226,9 @@ class RankRunner:
 
     def _start_processes(self, group: RankGroup) -> None:
         formation, fds = group.formation, list[int]()
+        if formation.snapshots and self._snapshots.no_manager:
+            self._forks_failed(self._snapshots.no_manager, FailureKind.NO_MANAGER)
+            return
         new = [r for r in group.ranks if r.rank in formation.new_ranks and not r.pid]
         new = new if formation.in_place else list(group.ranks)
         parked = [rank for rank in group.ranks if not any(rank is one for one in new)]
@@ -294,7 +304,7 @@ class RankRunner:
         self._watch_first_step(group)
         self.monitor.begin(group)
 
-    def _forks_failed(self, cause: str) -> None:
+    def _forks_failed(self, cause: str, kind: FailureKind = FailureKind.FORK) -> None:
         if self._standby.group is not None:
             self._standby.forks_failed(cause)
             return
@@ -302,11 +312,17 @@ class RankRunner:
         if group is None:
             return
         rank = next((r for r in group.ranks if not r.pid), group.ranks[0])
-        failure = RankFailure(
-            rank.rank, FailureKind.FORK, f"not started: {cause}", time.monotonic_ns()
-        )
+        failure = RankFailure(rank.rank, kind, f"not started: {cause}", time.monotonic_ns())
         self._report_failure(group, failure)
         self._settle(group)
+
+    def check_manager(self) -> None:
+        """Fail ranks whose Session waits for a manager that was given up since their fork."""
+        group = self.group
+        if not self._snapshots.no_manager or group is None or not self.running:
+            return
+        if group.formation.snapshots and not group.unprotected:
+            self._forks_failed(self._snapshots.no_manager, FailureKind.NO_MANAGER)
 
     def _store_lost(self, how: str) -> None:
         """Fail a start in progress, whose ranks would wait long; running ranks need no store."""

@@ -54,6 +54,7 @@ class SnapshotManagerClient:
         on_down: it died, and why; a new one is on its way.
         on_usage_error: no manager has ever served here, and none will before the user fixes this.
         notify: takes a message for the user.
+        on_hopeless: no manager has ever served here, and none follows; receives an error message.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class SnapshotManagerClient:
         on_down: Callable[[str], None],
         on_usage_error: Callable[[str], None],
         notify: Callable[[str], None],
+        on_hopeless: Callable[[str], None] = lambda why: None,
     ) -> None:
         self.socket_path = abstract_name(f"smp{node}")
         self._setup = _setup(job, node, incarnation, self.socket_path)
@@ -76,7 +78,6 @@ class SnapshotManagerClient:
         self._slots: dict[Taken, int] = {}  # descriptors kept for the next manager
         self._group: SetGroup | None = None
         self._start_s_max = _START_LEASES * job.config.detection.node_lease_s
-        self._served = False
         self._generation = 0  # of managers, so that no number of theirs is used twice
         self._config = job.config.snapshot
         self._refusal = ""  # told already
@@ -84,6 +85,7 @@ class SnapshotManagerClient:
         self._notify = notify
         self._timeouts = Timeouts(asyncio.get_running_loop())
         self._on_down = on_down
+        self._on_hopeless = on_hopeless
         self._process = HelperProcess(
             "ftrain.snapshot.manager",
             inherited_environment(),
@@ -94,6 +96,8 @@ class SnapshotManagerClient:
             on_refused=lambda why: notify(
                 f"the snapshot manager can't be started ({why}): retrying"
             ),
+            name="snapshot manager",
+            on_hopeless=self._give_up,
         )
 
     @property
@@ -157,7 +161,8 @@ class SnapshotManagerClient:
         if isinstance(message, Drop):
             self._forget(Taken(message.rank, message.slot))
         elif isinstance(message, ManagerStarted):
-            self._served, self._refusal = True, ""
+            self._process.has_worked = True
+            self._refusal = ""
             self._on_started(message)
         elif isinstance(message, SetupRefused):
             self._refused(message)
@@ -169,7 +174,7 @@ class SnapshotManagerClient:
     def _refused(self, message: SetupRefused) -> None:
         """Give up on a usage error, unless an earlier manager has served: then the obstacle may
         pass, and the snapshots kept here are worth retrying for."""
-        if message.exit_code == UsageError.exit_code and not self._served:
+        if message.exit_code == UsageError.exit_code and not self._process.has_worked:
             self.close()
             self._on_usage_error(message.why)
         elif message.why != self._refusal:
@@ -191,6 +196,12 @@ class SnapshotManagerClient:
     def _went_down(self, how: str) -> None:
         self._stop_pings()
         self._on_down(how)
+
+    def _give_up(self, why: str) -> None:
+        self.close()
+        if self._refusal:
+            why = f"the snapshot manager can't serve: {self._refusal}"
+        self._on_hopeless(why)
 
     def _forget(self, slot: Taken) -> None:
         fd = self._slots.pop(slot, -1)

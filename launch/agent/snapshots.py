@@ -1,7 +1,8 @@
 """The agent's requests to its snapshot manager: finish captures, list snapshots, write checkpoints.
 
 Answers go to the node's state machine.  An open request is repeated to a restarted manager, and
-those that recovery waits for have a timeout.  With ``snapshot=off`` they are answered at once.
+those that recovery waits for have a timeout.  With ``snapshot=off`` they are answered at once, as
+they are once the manager has turned out to be unable to start.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ class NodeSnapshots:
         on_boundaries: receives a step and each rank's count of collectives at that step.
         on_change: the manager process started or exited.
         on_usage_error: the manager cannot work with this configuration.
+        on_no_manager: the manager can't start, and why.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class NodeSnapshots:
         on_boundaries: Callable[[int, dict[int, int]], None],
         on_change: Callable[[], None],
         on_usage_error: Callable[[str], None],
+        on_no_manager: Callable[[str], None] = lambda why: None,
     ) -> None:
         self._job = job
         self._node = machine.report.node
@@ -76,6 +79,8 @@ class NodeSnapshots:
         self._coordinator = coordinator
         self._reaper = reaper
         self._on_change = on_change
+        self._on_no_manager = on_no_manager
+        self.no_manager = ""  # why it was given up
         self._loop = asyncio.get_running_loop()
         self._ranks_running = ranks_running
         self._on_boundaries = on_boundaries
@@ -98,6 +103,7 @@ class NodeSnapshots:
                 on_down=self._manager_down,
                 on_usage_error=on_usage_error,
                 notify=partial(self._notify, "warning"),
+                on_hopeless=self._give_up_manager,
             )
 
     def _notify(self, kind: str, text: str) -> None:
@@ -190,6 +196,12 @@ class NodeSnapshots:
         self._on_change()
         self._machine.smp("")
         self._driver.pump()
+
+    def _give_up_manager(self, why: str) -> None:
+        self.manager = None
+        self.no_manager = why
+        self._on_change()
+        self._on_no_manager(why)
 
     def _from_manager(self, message: Any) -> None:
         if isinstance(message, smp.Flushed | smp.FlushRefused):

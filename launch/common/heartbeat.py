@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import socket
+import time
 from contextlib import suppress
 
 from ftrain.comms.process import stat_fields
@@ -29,7 +30,7 @@ class HeartbeatMonitor:
         self._socket.setblocking(False)
         self._lease_checks = max(2, math.ceil(lease_s / PERIOD_S))
         self._silent_checks_max = silent_leases * self._lease_checks
-        self._began = False  # it has answered once: before, it is busy with its start
+        self.began_s: float | None = None  # of its first answer: before, it is busy with its start
         self._silent_checks = 0
         self._stopped_checks = 0
 
@@ -46,11 +47,12 @@ class HeartbeatMonitor:
         """Ask again; what is wrong with the child, as text, once it has been so for too long."""
         with suppress(OSError):  # nothing came, or the child has ended
             while self._socket.recv(_READ_BYTES):
-                self._began, self._silent_checks = True, 0
+                self.began_s = self.began_s or time.monotonic()
+                self._silent_checks = 0
                 self._stopped_checks = 0  # it has run since the last check
         stopped = _state(pid) == _STOPPED
         self._stopped_checks = self._stopped_checks + 1 if stopped else 0
-        self._silent_checks += self._began
+        self._silent_checks += self.began_s is not None
         with suppress(OSError):  # full: it has been asked often enough
             self._socket.send(b"?")
         if self._stopped_checks > self._lease_checks:

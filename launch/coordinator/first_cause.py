@@ -15,7 +15,7 @@ _GATHER_S = 0.3  # after the first failure, for the other ranks that raise the s
 # These have messages of their own, as verdicts do.
 _ANNOUNCED = (
     *(FailureKind.NON_FINITE, FailureKind.SPIKE, FailureKind.OVERFLOW, FailureKind.CORRUPTION),
-    *(FailureKind.LOSS, FailureKind.MEMORY),
+    *(FailureKind.LOSS, FailureKind.MEMORY, FailureKind.NO_MANAGER),
 )
 
 

@@ -364,7 +364,10 @@ class FleetSupervisor:
             if child.popen.returncode == UsageError.exit_code:
                 self._processes.finish(UsageError.exit_code)
                 return
-            service.schedule_restart()  # even in a crash loop: the groups train on without it
+            # Even a crash loop goes on if the groups have met: they train on without it.
+            if (crash_loop := service.schedule_restart()) and not service.has_worked:
+                self._processes.fail(crash_loop)
+                return
             how = f"its coordinator ended ({describe_returncode(child.popen.returncode)})"
             when = " after the fault's down_s" if self._held() else ""
             self._console.line(f"ftrain: fleet: {how}: it is started again{when}", "warning")

@@ -300,6 +300,10 @@ class JobSupervisor:
             cause = f"its agent {child.lost}" if child.lost else child.ended
             self._send(NodeGone(node, incarnation, cause))
             if crash_loop := service.schedule_restart():
+                if len(self._agents) > self._job.nodes:  # a local spare takes its place
+                    self._console.line(f"ftrain: {crash_loop}", "warning")
+                    self._agents.remove(service)
+                    return
                 self._processes.fail(crash_loop)
         self._agent_codes.append(code)
         if len(self._agent_codes) == len(self._agents):

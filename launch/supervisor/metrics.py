@@ -70,6 +70,7 @@ class Exporter:
             pass_fds=[listener.fileno()],
             on_line=self._hear,
             heartbeat=partial(HeartbeatMonitor, _STOPPED_S, _SILENT_TIMES),
+            optional=True,
         )
         arguments = [f"--since={time.time()}", f"--listen-fd={listener.fileno()}", *sources]
         processes.console.line(f"ftrain: metrics at http://{bound_address(listener)}/metrics")

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import subprocess
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import KW_ONLY, dataclass, field
@@ -21,6 +22,7 @@ from typing import IO, Any, TypeVar
 from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
 from ftrain.comms.membership.protocol.records import EXIT_FAILED
 from ftrain.comms.process import STOP_SIGNALS, hold_stop_signals
+from ftrain.launch.common.cannot_start import CannotStartError, crash_loop_text
 from ftrain.launch.common.children import Child, Children
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.heartbeat import PERIOD_S, HeartbeatMonitor
@@ -30,10 +32,9 @@ _T = TypeVar("_T")
 
 _STOP_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
 _QUICK_S = 3.0  # a process that exits sooner than this never worked
-# Quick exits in a row that make a crash loop.  An error recurs; kills from outside may stop.
-_QUICK_EXITS_MAX, _QUICK_KILLS_MAX = 3, 6
 _BACKOFF_S = (0.1, 0.2, 0.4, 0.8, 1.6, 2.0)
 _START_RETRY_S = 1.0  # after the system refused to start a process
+_FIRST_START_TRIES = 10
 _KILL_TIMEOUT_S = 2.0
 _LINE_BYTES_MAX = 1024 * 1024
 
@@ -110,6 +111,7 @@ class Restarts:
     """Backoff and crash-loop detection: counts the consecutive quick exits of one service."""
 
     def __init__(self) -> None:
+        self.has_worked = False  # any of its processes
         self._quick = 0
 
     def ended(self, child: Child, *, explained: bool = False) -> float:
@@ -117,7 +119,8 @@ class Restarts:
 
         An injected fault (``explained``) or a kill for missed heartbeats does not count.
         """
-        if child.age_s >= _QUICK_S or explained or child.lost:
+        if not _failed_to_start(child) or explained or child.lost:
+            self.has_worked = True
             self._quick = 0
             return 0.0
         self._quick += 1
@@ -125,14 +128,19 @@ class Restarts:
 
     def hopeless(self, child: Child) -> str:
         """An error message if the service is in a crash loop, else the empty string."""
-        killed = child.popen.returncode < 0
-        if self._quick < (_QUICK_KILLS_MAX if killed else _QUICK_EXITS_MAX):
-            return ""
-        where = "" if killed else "; its complaint is above"
-        return (
-            f"the {child.name} ended with {child.ended} {self._quick} times right after its start"
-            f"{where}"
-        )
+        code = child.popen.returncode
+        if code == CannotStartError.exit_code:
+            return f"the {child.name} can't start; its complaint is above"
+        return crash_loop_text(child.name, child.ended, self._quick, killed=code < 0)
+
+
+def _failed_to_start(child: Child) -> bool:
+    """Imports may be slow, so a process with heartbeats has started only once it has answered."""
+    if child.age_s < _QUICK_S or child.heartbeat is None:
+        return child.age_s < _QUICK_S
+    if (began_s := child.heartbeat.began_s) is None:
+        return True
+    return child.popen.returncode >= 0 and time.monotonic() - began_s < _QUICK_S
 
 
 @dataclass(eq=False)
@@ -152,6 +160,7 @@ class Service:
     held: Callable[[], bool] = lambda: False  # whether an injected fault delays the restart
     block_stop_signals: bool = False
     notifies: bool = False  # it inherits the socket for notifications
+    optional: bool = False  # the launch goes on while the system refuses to start it
     child: Child | None = field(default=None, init=False)  # the latest process
     _restarts: Restarts = field(default_factory=Restarts, init=False)
     _backoff_s: float = field(default=0.0, init=False)
@@ -161,6 +170,11 @@ class Service:
     def alive(self) -> bool:
         """Whether a process is running now."""
         return self.child is not None and not self.child.ended
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether any process that has ended had got past its start."""
+        return self._restarts.has_worked
 
     async def run(self, arguments: Sequence[str]) -> Child | None:
         """Start a process, after any backoff, and return it once it has exited.
@@ -197,8 +211,8 @@ class Service:
         return self._stopped or self.supervisor.finished
 
     async def _start(self, arguments: Sequence[str], exited: asyncio.Event) -> Child | None:
-        """Retry for as long as the system lacks processes or descriptors."""
-        warned, fds, environment = False, [*self.pass_fds], dict(self.environment or {})
+        """Retry while the system lacks processes or descriptors, but not for ever at first."""
+        tries, fds, environment = 0, [*self.pass_fds], dict(self.environment or {})
         if self.notifies and (fd := notify_descriptor()) is not None:
             fds.append(fd)
             environment[NOTIFY_FD_VARIABLE] = str(fd)
@@ -217,12 +231,14 @@ class Service:
                     block_stop_signals=self.block_stop_signals,
                 )
             except OSError as error:
-                if not warned:
-                    why = error.strerror or error
-                    why = f"{error.filename}: {why}" if error.filename else why
-                    text = f"ftrain: the {self.name} can't be started ({why}): retrying"
-                    self.supervisor.console.line(text, "warning")
-                warned = True
+                why = error.strerror or error
+                why = f"{error.filename}: {why}" if error.filename else why
+                text = f"the {self.name} can't be started ({why})"
+                tries += 1
+                if tries == 1:
+                    self.supervisor.console.line(f"ftrain: {text}: retrying", "warning")
+                if tries == _FIRST_START_TRIES and self.child is None and not self.optional:
+                    self.supervisor.fail(f"{text}: raise the limits of processes and open files")
             await wait_until(self._cancelled, _START_RETRY_S)
         return None
 

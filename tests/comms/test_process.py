@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import os
 import select
 import signal
@@ -12,11 +14,15 @@ import time
 from pathlib import Path
 
 import pytest
+from missing_calls import OLD_KERNEL, thread_without
 
 from ftrain.comms import process
 from ftrain.comms.errors import LocalProtocolError
 from ftrain.comms.host_memory import available_memory_bytes
+from ftrain.comms.process_handle import ProcessHandle
 from ftrain.comms.syscalls import pidfd_open
+from ftrain.configs.schema import LaunchConfig
+from ftrain.launch.supervisor import cores as few_cores
 
 
 def run(code: str, *arguments: object) -> subprocess.Popen[str]:
@@ -221,3 +227,76 @@ def test_page_cache_is_free_memory_unless_it_is_shared_or_locked(tmp_path: Path,
     files[name] = "".join(f"{key} {n}\n" for key, n in stat.items())
     root = host(tmp_path, available_kb=1000, cgroup=cgroup, files=files)
     assert available_memory_bytes(root) == 512 - 20 - 50 - 5
+
+
+KERNELS = {
+    "pidfds": {},
+    "Linux 4.18": OLD_KERNEL,
+    "container": dict.fromkeys(OLD_KERNEL, errno.EPERM),
+    "no signals": {"pidfd_send_signal": errno.EPERM},
+}
+# Its main thread ends, and another one reads on.
+OUTLIVES_MAIN = """
+import ctypes, os, threading
+threading.Thread(target=os.read, args=(0, 1)).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_a_handle_watches_and_signals_its_process(kernel):
+    async def killed(handle):
+        ended = asyncio.Event()
+        handle.when_ended(ended.set)
+        handle.send(signal.SIGKILL)
+        await asyncio.wait_for(ended.wait(), 60)
+
+    def scenario(child):
+        with ProcessHandle(child.pid) as handle, open(os.devnull) as readable:
+            assert handle.is_pidfd == ("pidfd_open" not in KERNELS[kernel])
+            while process.stat_fields(child.pid)[0] != "Z":
+                assert not handle.wait(0.01)
+            assert not handle.wait(unless_readable=readable.fileno())
+            asyncio.run(killed(handle))
+            assert handle.wait()
+            assert child.poll() == -signal.SIGKILL
+            assert handle.ended
+            handle.send(signal.SIGKILL)
+        with pytest.raises(ProcessLookupError):
+            ProcessHandle(child.pid)
+
+    command = [sys.executable, "-I", "-S", "-c", OUTLIVES_MAIN]
+    with (
+        thread_without(KERNELS[kernel]) as thread,
+        subprocess.Popen(command, stdin=subprocess.PIPE) as child,
+    ):
+        thread.submit(scenario, child).result(120)
+
+
+def test_without_pidfds_a_later_process_with_the_pid_gets_no_signal():
+    with thread_without(OLD_KERNEL) as thread, subprocess.Popen(["true"]) as first:
+        handle = thread.submit(ProcessHandle, first.pid).result()
+    with handle, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as later:
+        handle.pid = later.pid  # as if the kernel had given it out again
+        handle.send(signal.SIGKILL)
+        assert handle.ended
+    assert later.returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("affinity", "usable", "ranks", "slurm", "advice"),
+    [
+        (1, 1, 8, "7", "--cpu-bind=none"),
+        (4, 4, 8, "", "CPU affinity"),
+        (64, 2, 8, "7", "CPU limit"),
+        (8, 8, 8, "7", ""),
+        (64, 64, 128, "", ""),  # the host has no more
+    ],
+)
+def test_too_few_cores_get_a_warning(monkeypatch, affinity, usable, ranks, slurm, advice):
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(affinity)))
+    monkeypatch.setattr(few_cores, "usable_cores", lambda: usable)
+    monkeypatch.setenv("SLURM_JOB_ID", slurm)
+    notes = few_cores.core_notes(LaunchConfig(nproc_per_node=ranks), groups=1)
+    assert [advice in note and "has 64" in note for note in notes] == [True] * bool(advice)

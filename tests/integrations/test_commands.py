@@ -169,6 +169,35 @@ def test_a_command_without_a_job_that_ftrain_can_run(tmp_path, line, code, text)
     assert not launch.run_dir.exists()
 
 
+# Like `tune run`.  Its torchrun has an option that ftrain does not know.
+CALLS_TORCHRUN = """
+from torch.distributed import run
+
+def get_args_parser(original=run.get_args_parser):
+    parser = original()
+    parser.add_argument("--new-option")
+    return parser
+
+run.get_args_parser = get_args_parser
+parser = get_args_parser()
+parser.add_argument("--recipe")
+parser.set_defaults(func=run.run)
+options = parser.parse_args()
+options.func(options)
+"""
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("option", ["--recipe", "--new-option"])
+def test_only_torchruns_own_options_are_taken_from_a_command(tmp_path, option):
+    (tmp_path / "tune.py").write_text(CALLS_TORCHRUN)
+    (tmp_path / "rank.py").write_text("print('worker ran')")
+    arguments = f"{option}=a", "--standalone", "rank.py"
+    code, text = (0, "worker ran") if option == "--recipe" else (2, f"no option {option}")
+    launch = run_launch(tmp_path, "--attach", script="tune.py", arguments=arguments, code=code)
+    assert text in launch.shown
+
+
 def parsed(*words):
     request = parse_launch(["--attach", *words])
     return request, resolve(request.overrides, None)

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 from launching import Launch, launched, wait_for
+from missing_calls import OLD_KERNEL, thread_without
 from test_front import WAITING, began
+from test_memory_short import EVERY_5, TRAIN, assert_trained_exactly, published
 
 from ftrain.launch.common.children import children_of
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
@@ -21,6 +23,23 @@ import os, signal, sys
 if "{module}" in sys.orig_argv:
     os.kill(os.getpid(), signal.SIGSEGV)
 """
+# Likewise: the processes of one module, on one node or all, can't be imported.
+BROKEN = """
+import os, sys, time
+words = sys.orig_argv + open(f"/proc/{{os.getppid()}}/cmdline").read().split("\\0")
+if "{module}" in sys.orig_argv and "{node}" in " ".join(words):
+    time.sleep({after_s})
+    os.write(2, b"libfoo.so is missing\\n")
+    os._exit(1)
+"""
+
+
+def broken(folder, module, node=None, after_s=0):
+    """Variables for a launch in which this module's processes can't start."""
+    (path := folder / "path").mkdir()
+    node = "" if node is None else f"--node {node}"
+    (path / "sitecustomize.py").write_text(BROKEN.format(module=module, node=node, after_s=after_s))
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(path), os.getenv("PYTHONPATH")]))}
 
 
 def limit_descriptors(pid: int, limit: int) -> int:
@@ -159,3 +178,71 @@ def test_a_replica_group_has_the_same_crash_loop_limit(tmp_path, monkeypatch):
         assert launch.wait() == 1, launch.shown
         assert launch.gone_after(0)
         assert "group 0 ended with SIGSEGV 6 times right after its start" in launch.shown
+
+
+@pytest.mark.end_to_end
+@pytest.mark.waits
+@pytest.mark.parametrize(
+    ("module", "name", "after_s", "settings"),
+    [
+        ("ftrain.launch.worker.fork_server", "fork server", 0, ()),
+        ("ftrain.snapshot.manager", "snapshot manager", 0, ("checkpoint=off",)),
+        ("ftrain.launch.agent", "agent of node 0", 3.5, ()),
+        (
+            "ftrain.launch.coordinator.fleet_coordinator",
+            "fleet's coordinator",
+            3.5,
+            ("--replica-groups=1",),
+        ),
+    ],
+    ids=["fork server", "snapshot manager", "slow agent", "slow coordinator"],
+)
+def test_what_can_not_start_ends_the_launch(tmp_path, module, name, after_s, settings):
+    env = broken(tmp_path, module, after_s=after_s)
+    with launched(tmp_path, WAITING, *settings, env=env) as launch:
+        assert launch.wait(120) == 1, launch.shown
+        assert launch.gone_after(0)
+    assert launch.shown.count("libfoo.so is missing") == 3
+    assert f"the {name} ended with exit code 1 3 times" in launch.shown
+
+
+@pytest.mark.end_to_end
+def test_a_spare_replaces_a_node_that_can_not_start(tmp_path):
+    env = broken(tmp_path, "ftrain.launch.worker.fork_server", node=0)
+    options = "--local-nodes=2", "--spares=1", "launch.threads_per_rank=1"
+    with launched(tmp_path, TRAIN, *options, env=env) as launch:
+        assert launch.wait(240) == 0, launch.shown
+    assert launch.shown.count("libfoo.so is missing") == 3
+    assert_trained_exactly(tmp_path)
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("after_s", [0, 5], ids=["before the ranks", "while they wait"])
+def test_ranks_write_checkpoints_if_a_snapshot_manager_can_not_start(tmp_path, after_s):
+    """The one restart is left for the kill, after which both nodes restore the same checkpoint."""
+    env = broken(tmp_path, "ftrain.snapshot.manager", node=1, after_s=after_s)
+    options = "--local-nodes=2", *EVERY_5, "--max-restarts=1", "launch.threads_per_rank=1"
+    (tmp_path / "kill7").touch()
+    with launched(tmp_path, TRAIN, *options, env=env) as launch:
+        assert launch.wait(240) == 0, launch.shown
+    assert launch.shown.count("libfoo.so is missing") == 3
+    assert launch.shown.count("goes on without snapshots") == 1
+    assert published(tmp_path) == [5, 10, 15, 20]
+    assert_trained_exactly(tmp_path)
+
+
+@pytest.mark.end_to_end
+@pytest.mark.usefixtures("cold_start")
+def test_without_pidfds_a_job_recovers_from_an_injected_kill_and_uploads(tmp_path):
+    def launch_job():
+        kill = "faults=kill_rank", "faults.at_step=8"
+        options = "--nproc-per-node=2", "launch.threads_per_rank=1", f"checkpoint.remote={remote}"
+        with launched(tmp_path, TRAIN, *kill, *options) as launch:
+            assert launch.wait(240) == 0, launch.shown
+        return launch.shown
+
+    remote = (tmp_path / "bucket").as_uri()
+    with thread_without(OLD_KERNEL) as thread:
+        assert "SIGKILL" in thread.submit(launch_job).result()
+    assert list((tmp_path / "bucket").rglob("20.json"))
+    assert_trained_exactly(tmp_path)

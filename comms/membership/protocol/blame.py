@@ -33,6 +33,7 @@ _SCRIPT_KINDS = (
     FailureKind.LOSS,
     FailureKind.DESYNC,
     FailureKind.MEMORY,
+    FailureKind.NO_MANAGER,
 )
 _NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
 _SYMPTOM_CHARACTERS_MAX = 200

@@ -236,9 +236,8 @@ def count_trouble(
     finite = named and any(
         f.kind in (FailureKind.RESTORE, FailureKind.LOSS) for f in trouble.failures
     )
-    finite = finite or (
-        hard.snapshots and any(f.kind == FailureKind.MEMORY for f in trouble.failures)
-    )
+    ends_snapshots = FailureKind.MEMORY, FailureKind.NO_MANAGER
+    finite = finite or (hard.snapshots and any(f.kind in ends_snapshots for f in trouble.failures))
     if hard.epoch in (hard.counted_epoch, hard.judged_epoch) or finite:
         return hard
     if any(f.kind in _HANG_KINDS for f in trouble.failures):

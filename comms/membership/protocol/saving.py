@@ -267,12 +267,18 @@ def unsaved_end(step: int, durable: VersionId | None, why: str) -> str:
 
 
 def no_snapshots_warning(failures: Collection[RankFailure]) -> str:
-    """What to tell the user if one of these ranks had no memory for its snapshot; else ""."""
-    cause = next((failure.cause for failure in failures if failure.kind == FailureKind.MEMORY), "")
-    return cause and (
-        "snapshots do not fit in memory, so this launch goes on without them: the ranks pause to "
-        "write each checkpoint, and a failure goes back to the newest checkpoint. The cause: "
-        f"{cause}"
+    """What to tell the user if one of these ranks can't have snapshots; else ""."""
+    problems = {
+        FailureKind.MEMORY: "snapshots do not fit in memory",
+        FailureKind.NO_MANAGER: "a snapshot manager can't start",
+    }
+    failure = next((one for one in failures if one.kind in problems), None)
+    if failure is None:
+        return ""
+    return (
+        f"{problems[FailureKind(failure.kind)]}, so this launch goes on without snapshots: the "
+        "ranks pause to write each checkpoint, and a failure goes back to the newest checkpoint. "
+        f"The cause: {failure.cause}"
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing, nullcontext
 from functools import partial
-from pathlib import Path
 from typing import Any, Protocol
 
 from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
@@ -15,10 +14,8 @@ from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.device import PageLock, gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
-from ftrain.checkpoint.formats.manifest import stated_version
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext, RankEnvironment
@@ -35,15 +32,14 @@ from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.sharding import GroupView
-from ftrain.runtime.state.stages import saved_layout, stage_of
+from ftrain.runtime.state.stages import stage_of
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.standalone import StandaloneBackend, Writing
 from ftrain.runtime.step.budget.pacer import Pacer
 from ftrain.runtime.step.budget.stalls import Stall, timed
 from ftrain.runtime.step.monitor.labels import labelled
-from ftrain.runtime.step.restore.from_files import FileRestoration
 from ftrain.runtime.step.restore.peers import Donors, readable
-from ftrain.runtime.step.restore.remote_copies import RemoteImages
+from ftrain.runtime.step.restore.planned import restore_checkpoint, restore_without_manager
 from ftrain.runtime.step.restore.restorer import Restoration, file_readers, restore
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 
@@ -100,8 +96,13 @@ def open_backend(
 ) -> Backend:
     """The backend that fits how this rank was started; see :class:`StandaloneBackend`."""
     context = environment.context
-    if context is None or not context.smp_socket:
+    if context is None:
         return StandaloneBackend(environment, note, writing)
+    if not context.smp_socket:
+        # If only this node lacks its manager, it has to restore as the others do.
+        has_plan = context.config.snapshot.enabled and not context.formation.snapshots
+        planned = partial(restore_without_manager, environment, context) if has_plan else None
+        return StandaloneBackend(environment, note, writing, planned)
     backend = SnapshotBackend(environment, context, note)
     if context.formation.snapshots:
         return backend
@@ -187,7 +188,7 @@ class SnapshotBackend:
         self._client.on_progress = partial(self._show_progress, progress)
         try:
             if plan.level == RestoreLevel.DURABLE:
-                return self._restore_from_files(state, plan, progress)
+                return self._restore_from_files(state, plan.version, progress)
             return self._restore_from_memory(state, plan, plan.version, progress)
         except CorruptionError as error:
             raise RestoreError(f"step {plan.version.step} can't be restored: {error}") from error
@@ -216,31 +217,15 @@ class SnapshotBackend:
         return self._restore_from_memory(state, plan, version)
 
     def _restore_from_files(
-        self, state: TrainingState, plan: RestorePlan, progress: RestoreProgress | None
+        self, state: TrainingState, version: VersionId, progress: RestoreProgress | None
     ) -> dict[str, Any]:
-        version = stated_version(Path(plan.path))  # the coordinator has checked the files' sizes
-        config = self._context.config.checkpoint
-        copies = RemoteImages(config.remote, version)
-        with closing(LazyFiles(version)) as files, closing(copies):
-            readers = file_readers(len(self._group.local_ranks))
-            restoration = FileRestoration(
-                files, self._rank, copies, verify=config.verify, readers=readers, progress=progress
-            )
-            lost = self._lost_share(state, plan, restoration) if plan.stages else ""
-            small = restore(state, restoration, self._rank, self._topology, lost)
+        local_ranks = len(self._group.local_ranks)
+        small, restoration = restore_checkpoint(
+            self._context, self._rank, local_ranks, state, self._topology, progress
+        )
         if restoration.damage:
-            self._client.repaired(version.version, restoration.damage, restoration.sources)
+            self._client.repaired(version, restoration.damage, restoration.sources)
         return small
-
-    def _lost_share(self, state: TrainingState, plan: RestorePlan, files: Restoration) -> str:
-        """The key of this rank's tensors that an incomplete checkpoint lacks; "" if none."""
-        stage = stage_of(state)
-        if stage is None or saved_layout(files.small(self._rank, state.device)) != stage.layout:
-            raise StateError(
-                f"{plan.path} is incomplete, and CheckFree rebuilds it only with the stages and "
-                "the recovery setting that saved it: launch with those"
-            )
-        return stage.share if any(one.stage == stage.index for one in plan.stages) else ""
 
     def _restore_from_memory(
         self,
