@@ -39,6 +39,7 @@ _NO_TRAINER = sys.stdlib_module_names | {"torch", "accelerate", "yaml", "click",
 _NO_PYTHON = re.compile(rb"\x7fELF|#![^\n]*[/ ](ba|da|z)?sh\b")
 _STARTS_PROCESSES = re.compile(
     rb"\bsubprocess\b|\bos\.(system|exec|spawn)|torch\.distributed\.run|accelerate\.commands"
+    rb"|from torch\.distributed import run\b"
 )
 
 
