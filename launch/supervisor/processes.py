@@ -123,6 +123,8 @@ class Restarts:
             self.has_worked = True
             self._quick = 0
             return 0.0
+        answered = child.heartbeat is not None and child.heartbeat.began_s is not None
+        self.has_worked |= answered and child.popen.returncode < 0  # killed from outside
         self._quick += 1
         return _BACKOFF_S[min(self._quick, len(_BACKOFF_S)) - 1]
 
