@@ -117,7 +117,9 @@ class HandoverWriter:
         missing: list[tuple[Reconstruction, ImageRow]] = []
         for order in task.rebuilds:
             # No wait for a restarted manager: it would have another address.
-            lost = Reconstruction(order, version, connections, [*peers], 0, self._pace.wait)
+            lost = Reconstruction(
+                order, version, connections, [*peers], 0, self._pace.wait, detours=True
+            )
             missing += [(lost, row) for row in lost.images]
         sizes += [bytes_to_write(own, writers), *(2 * row.nbytes for _, row in missing)]
         files = []

@@ -159,7 +159,9 @@ class Network:
                 if source.idle:
                     self._idle[path, buffer].append(source)
                 else:
-                    source.close()
+                    # If the link is cut, each idle connection would cost another timeout.
+                    for one in (source, *self._idle.pop((path, buffer), ())):
+                        one.close()
 
     def _warn(self, host: str, what: str) -> None:
         if host not in self._warned:

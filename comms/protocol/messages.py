@@ -447,6 +447,7 @@ class NodeReport:
     sealed_step: int = -1  # of the last snapshot of local ranks that are ending by themselves
     exiting_epoch: int = -1  # as STOPPED in this epoch, except that killed ranks still hold memory
     exit_progress: int = 0  # grows while killed ranks release memory or write core files
+    unreachable: tuple[str, ...] = ()  # managers that its restore needs, and that don't answer it
 
     @property
     def needs_reset(self) -> str:
@@ -549,6 +550,15 @@ class RestorePlan:
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""
         return tuple(n for n in dict(self.nearest).get(node, ()) if n in self.sources)
+
+    def needed_by(self, node: int) -> tuple[int, ...]:
+        """The other nodes from which ``node`` gets its state; none if it holds that itself."""
+        for rebuild in self.rebuilds:
+            if rebuild.node == node:
+                return tuple(n for n in rebuild.group or self.sources if n != node)
+        if not self.in_memory or node in self.sources:
+            return ()
+        return self.nearest_to(node) or self.sources
 
     @property
     def parent(self) -> VersionId | None:

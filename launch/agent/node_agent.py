@@ -49,6 +49,7 @@ from ftrain.launch.agent.rank_runner import RankRunner
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.rescue import Rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
+from ftrain.launch.agent.source_probe import probe_sources
 from ftrain.launch.agent.uploader import Uploader
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.heartbeat import answer_heartbeats
@@ -145,6 +146,7 @@ class Agent:
         ]
         fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
         tasks.append(self._loop.create_task(fetching))
+        tasks.append(self._loop.create_task(probe_sources(self._job, self._machine)))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(

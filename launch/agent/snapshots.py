@@ -224,7 +224,8 @@ class NodeSnapshots:
             self.transfers.write = message
             self._machine.flush_progressed()
         elif isinstance(message, smp.RebuildProgress):
-            self.transfers.rebuild = message
+            if self._rebuilds(message.version):  # else it was sent before that was abandoned
+                self.transfers.rebuild = message
         elif isinstance(message, smp.FlushRefused):
             self._flush = None
             self._machine.flush_refused(message.reason, write_failed=message.write_failed)
@@ -237,6 +238,13 @@ class NodeSnapshots:
             if message.kind == "rebuilt":
                 self.transfers.rebuild = None
             self._coordinator.notify(message.kind, message.text, **message.data)
+
+    def _rebuilds(self, version: VersionId) -> bool:
+        """Whether the newest restore plan has this node rebuild ``version``."""
+        formation = self._machine.formation
+        if formation is None or formation.restore.version != version:
+            return False
+        return any(rebuild.node == self._node for rebuild in formation.restore.rebuilds)
 
     def finish_captures(self, effect: FinishCaptures, group: RankGroup | None) -> None:
         """Let the surviving ranks complete the snapshot in progress."""

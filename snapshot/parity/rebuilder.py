@@ -11,6 +11,7 @@ from functools import partial
 
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.membership.protocol.cuts import CUT_S
 from ftrain.comms.protocol.messages import Rebuild, VersionId
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.reconstruction import Reconstruction
@@ -18,7 +19,9 @@ from ftrain.snapshot.protocol.messages import RebuildProgress
 from ftrain.snapshot.source import Source
 from ftrain.snapshot.store import SlotStore
 
-_TIMEOUT_S = 10.0  # for a survivor's manager to be replaced
+# The coordinator acts on a cut link before this ends.  Otherwise the ranks would find no snapshot,
+# and the coordinator would rule out a sound one.
+_TIMEOUT_S = CUT_S + 10.0
 
 
 @dataclass(frozen=True, slots=True)

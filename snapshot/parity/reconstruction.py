@@ -82,6 +82,8 @@ class Reconstruction:
         nodes: the survivors to ask.
         timeout_s: how long to retry while nothing more arrives.
         on_progress: gets the size of each block that arrives, from the lanes.
+        detours: this node is a survivor.  If a link between two survivors is cut, the others
+            decode.  That is slower, so it is for a rebuild that can't wait for the link.
     """
 
     def __init__(
@@ -92,6 +94,8 @@ class Reconstruction:
         nodes: Sequence[int],
         timeout_s: float,
         on_progress: Callable[[int], None] = lambda nbytes: None,
+        *,
+        detours: bool = False,
     ) -> None:
         self.received_bytes = 0  # without those that have to be fetched again
         self._order = order
@@ -100,6 +104,9 @@ class Reconstruction:
         self._nodes = nodes
         self._timeout_s = timeout_s
         self._on_progress = on_progress
+        self._detours = detours
+        self._avoided: frozenset[int] = frozenset()  # as decoders
+        self._failed_decoders: set[int] = set()
         self._deadline_s: float | None = None  # set by the first error since a piece arrived
         self._error: FtrainError | None = None  # ends the present attempt
         self._damage: dict[str, None] = {}
@@ -118,15 +125,17 @@ class Reconstruction:
         """Rebuild these ranks' snapshots. After an error, the memory holds no snapshot."""
         self._filling = list(self._images_in(room))
         spans, record = [image.span for image in self._filling], self._record
+        inputs, holders = record.group.data, self._holders()
         schedule = RebuildSchedule(
-            spans, PAGE_BYTES, record.chunk_bytes, record.group.data, self._holders(), lanes
+            spans, PAGE_BYTES, record.chunk_bytes, inputs, holders, lanes, self._avoided
         )
         with closing(Lanes("ftrain-rebuild", lambda: schedule.lanes, background=False)) as pool:
             while schedule.unverified_bytes:
                 if self._error is not None:
-                    self._wait_to_retry(self._error)
+                    if not self._avoid(self._failed_decoders):
+                        self._wait_to_retry(self._error)
                     self._remains, self._error = self._survey(), None
-                    schedule.set_holders(self._holders())
+                    schedule.set_holders(self._holders(), self._avoided)
                 pool.run(
                     lambda: None if self._error else schedule.take(),
                     partial(self._work, schedule),
@@ -155,9 +164,15 @@ class Reconstruction:
             while True:
                 found = dict(zip(self._nodes, pool.map(self._ask, self._nodes), strict=True))
                 answers = {n: one for n, one in found.items() if isinstance(one, SoundAnswer)}
-                unheard = [one for one in found.values() if isinstance(one, str)]
+                unheard = {n: one for n, one in found.items() if isinstance(one, str)}
+                if unheard:
+                    self._avoid({self._order.node, *unheard})
+                # The restore plan says that they hold their parts, and the result is verified.
+                assumed = unheard if self._detours and answers.keys() - self._avoided else ()
                 try:
-                    return Remains(self._order, self._version, answers, unheard)
+                    return Remains(
+                        self._order, self._version, answers, [*unheard.values()], assumed
+                    )
                 except HopelessError:
                     raise
                 except FtrainError as error:
@@ -168,7 +183,15 @@ class Reconstruction:
             with self._connections.lane() as source_of:
                 return source_of(node).sound(self._order.round, self._order.lost, _NOTHING)
         except FtrainError as error:
-            return str(error)
+            return f"node {self._order.node} gets no answer from node {node}: {error}"
+
+    def _avoid(self, nodes: Collection[int]) -> bool:
+        """Leave the decoding to other nodes; returns whether that changes anything."""
+        self._connections.raise_if_cancelled()
+        before = self._avoided
+        if self._detours:
+            self._avoided = before.union(nodes)
+        return self._avoided != before
 
     def _holders(self) -> list[Collection[int]]:
         return [self._remains.there(stripe) for stripe in self._stripes]
@@ -199,6 +222,8 @@ class Reconstruction:
             self._decode(task, chunk, within)
         except FtrainError as error:
             self._error = self._error or error
+            if isinstance(task, Decode):
+                self._failed_decoders.add(task.nodes[0])
             return partial(schedule.interrupted, task)
         self._deadline_s = None
         return partial(schedule.decoded, task)

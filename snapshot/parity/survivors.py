@@ -41,6 +41,7 @@ class Remains:
         version: what the round has to be of.
         answers: what every node says that is left, by number.
         unheard: why nothing was heard of some others, which may have more.
+        assumed: those of the others that count as having all their parts.
 
     Raises:
         PeerLostError: it is not enough, but those who are not heard may have it.
@@ -54,6 +55,7 @@ class Remains:
         version: VersionId,
         answers: Mapping[int, SoundAnswer],
         unheard: Sequence[str] = (),
+        assumed: Collection[int] = (),
     ) -> None:
         told = {node: answer.record for node, answer in answers.items() if answer.record}
         records = {node: decode_record(record) for node, record in told.items()}
@@ -70,6 +72,7 @@ class Remains:
         self._order = order
         self.record = record
         self._answers = {node: answers[node] for node in mine}
+        self._assumed = [node for node in assumed if node in record.group.nodes]
         self.images = record.of(order.lost).images
         self.damage = tuple(text for answer in self._answers.values() for text in answer.damage)
         self._check(unheard)
@@ -77,7 +80,8 @@ class Remains:
     def there(self, stripe: int) -> Collection[int]:
         """The nodes whose part of a stripe is sound."""
         group = self.record.group
-        return [n for n, answer in self._answers.items() if has_part(group, n, answer, stripe)]
+        sound = [n for n, answer in self._answers.items() if has_part(group, n, answer, stripe)]
+        return sound if len(sound) >= group.data else [*sound, *self._assumed]
 
     def _check(self, unheard: Sequence[str]) -> None:
         record, group = self.record, self.record.group

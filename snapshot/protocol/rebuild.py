@@ -73,6 +73,7 @@ class RebuildSchedule:
         inputs: the parts of a stripe that decoding needs.
         holders: for each chunk of the lost node, the nodes that have their part of its stripe.
         lanes: how many tasks the host can run at once; :attr:`lanes` is how many it should.
+        avoided: nodes that decode only what no other node can.  They still supply their parts.
     """
 
     def __init__(
@@ -83,12 +84,14 @@ class RebuildSchedule:
         inputs: int,
         holders: Sequence[Collection[int]],
         lanes: int,
+        avoided: Collection[int] = (),
     ) -> None:
         self.failure = ""  # why the rebuild is impossible
         self.unverified_bytes = sum(map(len, images))
         self._chunk_bytes = chunk_bytes
         self._inputs = inputs
         self._holders = holders
+        self._avoided = avoided
         self._survivors = max(1, *map(len, holders))
         lanes = min(lanes, 2 * self.unverified_bytes // RANGE_BYTES_MAX)  # each costs connections
         self.lanes = max(lanes, self._survivors, 2)
@@ -166,9 +169,12 @@ class RebuildSchedule:
             self._running[task.nodes[0]] -= 1
             self._queues[task.nodes[0]].appendleft(task)
 
-    def set_holders(self, holders: Sequence[Collection[int]]) -> None:
+    def set_holders(
+        self, holders: Sequence[Collection[int]], avoided: Collection[int] = ()
+    ) -> None:
         """Divide what is left among these nodes; only while no task is running."""
         self._holders = holders
+        self._avoided = avoided
         queues, self._queues = self._queues, defaultdict(deque)
         for queue in queues.values():
             for task in queue:
@@ -213,6 +219,7 @@ class RebuildSchedule:
         if len(nodes) < self._inputs:
             self.failure = f"{len(nodes)} chunks are sound of a stripe that needs {self._inputs}"
             return
-        first = piece.turn % len(nodes)
+        decoders = [node for node in nodes if node not in self._avoided] or nodes
+        first = nodes.index(decoders[piece.turn % len(decoders)])
         task = Decode(piece, (*nodes[first:], *nodes[:first])[: self._inputs])
         self._queues[nodes[first]].append(task)

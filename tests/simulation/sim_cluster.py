@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sim_checkers import TROUBLES, Checkers, Violation, demand
+from sim_cuts import PairCuts
 from sim_goal import goal_of, why_not
 from sim_hardware import Hardware
 from sim_memory import restorable
@@ -91,6 +92,7 @@ class Cluster:
         self.network = Network(self.rng, self.options.delay_ticks_max, self.delivered)
         self.checkers = Checkers()
         self.hardware = Hardware(self)
+        self.pair_cuts = PairCuts(self)
         self._clock_ahead = 0  # the coordinator's, by its jumps
         self.sealed: dict[VersionId, set[int]] = {}  # god's: ranks that sealed it, ever
         self.copied: dict[VersionId, set[tuple[int, int]]] = {}  # small states: from, to node
@@ -488,6 +490,7 @@ class Cluster:
             complete = len(group) == rank.world_size and all(
                 r.joined > rank.boundary for r in group
             )
+            complete = complete and self.pair_cuts.lets_step(node, rank)
             if complete and rank.capturing < 0:  # the optimizer waits for the capture
                 rank.boundary += 1
                 rank.in_step = False
@@ -596,6 +599,9 @@ class Cluster:
         if other is not node:
             self.delivered["cut between managers"] += 1
             self.network.cut(("smp", node.number), ("smp", other.number), self.now + fault.ticks)
+
+    def _fault_pair_cut(self, fault: Fault, node: SimNode) -> None:
+        self.pair_cuts.arm(fault)
 
     def _fault_replay(self, fault: Fault, node: SimNode) -> None:
         self.network.replay(self.now + fault.ticks)
@@ -715,6 +721,7 @@ class Cluster:
     def _heal(self) -> None:
         self.network.heal()
         self.hardware.heal()
+        self.pair_cuts.heal()
         self._armed.clear()
         self._crash_at = ""
         self._coordinator_back = self.now

@@ -151,6 +151,7 @@ class SimNode:
         demand(checked, f"node {self.number} forks without having passed a health check")
         self.healthy = False
         self.formation = formation
+        self.cluster.pair_cuts.begin(self.number, formation)
         place = next(p for p in formation.places if p.node == self.number)
         self.memory.first_rank = place.first_rank
         self.memory.local_world = place.local_world
@@ -171,6 +172,11 @@ class SimNode:
 
     def _restore(self, rank: SimRank, formation: Formation) -> None:
         if not rank.alive:
+            return
+        if not self.cluster.pair_cuts.lets_restore(self, rank):
+            self.cluster.later(
+                self.life, lambda: self._restore(rank, formation), self.driver.pump, 1
+            )
             return
         version = formation.restore.version
         seats = {p.node for p in (*formation.places, *formation.donors)}
@@ -245,6 +251,7 @@ class SimNode:
             self._ranks_gone(self.dying_epoch)
         self._observe()
         self._watch_flush()
+        self.cluster.pair_cuts.probe(self)
         self.driver.tick()
         self.smp.tick()
         if self.cluster.now % 3 == 0 and self._behind():

@@ -19,6 +19,8 @@ to a number that changes.
 * The last save begins once the snapshots are final, although ranks may still be exiting.
 * Once the ranks of an epoch are gone, :class:`Quarantine` decides whether a node is to blame.  A
   quarantined node loses its node rank to a spare, and may serve as a **donor** of its snapshots.
+* A new member that can't reach a node whose snapshots it needs (``cuts.py``) gives way to another
+  spare.  Without one, a handover brings it the state.  If its ranks fail then, the job waits.
 * A step that failed because of its numbers or its batch is judged by :class:`ReplayRules` instead.
 * A stop, a swap and a resize begin with a **pause**: the ranks agree on a step boundary and take a
   snapshot there.  ``pause.py`` limits the wait for it.
@@ -45,6 +47,7 @@ from dataclasses import asdict, replace
 
 from ftrain.comms.membership.protocol import phase_waits, saving, step_down
 from ftrain.comms.membership.protocol.blame import faults_of, lost_a_peer
+from ftrain.comms.membership.protocol.cuts import CUT_S, Cuts, Link
 from ftrain.comms.membership.protocol.directives import (
     Addresses,
     Outbox,
@@ -131,6 +134,7 @@ from ftrain.comms.protocol.ready import Address, Ready
 from ftrain.comms.protocol.waits import Wait
 
 _WRITE_PAUSE_TICKS = 10  # before the end of the run is tried to be written again
+_STALL_SHOWN_S = 3.0  # a transfer that advances reports more often
 _RUNS = (NodeState.RUNNING, NodeState.DONE)
 _Told = list[tuple[NodeReport, Directive]]
 _Awaited = tuple[str, float, str]  # what, the ticks until the deadline, and its setting
@@ -181,6 +185,7 @@ class Membership:
         self._resend_ticks = resend_ticks
         self._clock = PauseClock(grace_ticks, tick_s)
         self._roster = Roster(nodes + spares, lease_ticks)
+        self._cuts = Cuts(self._roster, tick_s)
         self._hard = MembershipHard.of_launch(hard, launch)
         if self._hard is not hard:
             earlier = ReplayState(skips=tuple(sorted(skips)), rewinds=rewinds)
@@ -284,6 +289,7 @@ class Membership:
                 self._end(*self._final.end_unsaved(self._hard, why))
         self._watch_nodes()
         self._watch_drains()
+        self._watch_links()
         self._advance()
 
     def receive(self, message: object) -> None:
@@ -670,12 +676,17 @@ class Membership:
             self._await_nodes(what, *self._vacancy_deadline(empty))
         elif not self._in_place.stopped(self._roster, self._hard.epoch):
             self._explain("waiting for the nodes to have no rank alive")
-        elif self._checkpoint.publishing is None and self._wait_ticks == 0 and self._may_free():
-            self._grant()
+        elif self._checkpoint.publishing is None and self._wait_ticks == 0:
+            if self._links_allow_start() and self._may_free():
+                self._grant()
 
     def _may_free(self) -> bool:
         """False until a job whose snapshots end has saved the newest one, or has failed to."""
-        if not step_down.ends_snapshots(self._hard) or len(self._final.handover.failed) >= TRIES:
+        return not step_down.ends_snapshots(self._hard) or self._try_to_save()
+
+    def _try_to_save(self) -> bool:
+        """Save the newest snapshot in a handover; True once that is done, or has failed."""
+        if len(self._final.handover.failed) >= TRIES:
             return True
         return not holders_of(self._unsaved(self._roster.present())) or self._hand_over()
 
@@ -699,6 +710,7 @@ class Membership:
 
     def _grant(self) -> None:
         self._final.reset()
+        self._cuts.started()
         present, last = self._roster.present(), self._hard.seats
         epoch = max(self._hard.epoch, *(r.epoch for r in present)) + 1
         admitted = self._roster.reports(self._quarantine.admitted(self._staying()))
@@ -757,6 +769,8 @@ class Membership:
         elif refusal := self._in_place.hear_refusal(self._hard.formation, self.member_reports()):
             self._hard = end_on_purpose(self._hard, self._committed.newest)
             self._enter(Event.BROKEN, refusal)
+        elif (link := self._suspect_link()) and self._ends_start(link):
+            self._begin_swap(Trouble(nodes=((link.node, f"can't reach node {link.peer}"),)))
 
     def _running(self) -> None:
         trouble = self._trouble(started=True)
@@ -1060,7 +1074,10 @@ class Membership:
         cause = trouble.describe(self._places)
         counted = self.counted_step
         replayed, hard = self._hear_failed_step(trouble), self._hard
-        if not replayed:
+        if self._phase is Phase.STARTING and self._suspect_link() and not replayed:
+            hard = end_on_purpose(hard, self._committed.newest)  # no fault of a node or the script
+            self._quarantine.check_all(self._roster.present())
+        elif not replayed:
             hard = with_new_count(hard, self.member_reports())
             hard = count_trouble(hard, self._committed.newest, self._reached, trouble, counted)
         self._hard = begin_incident(hard, trouble, self._places, max(self._reached, counted))
@@ -1239,6 +1256,75 @@ class Membership:
             if unable := [node for node in held if node not in able]:
                 why = "; ".join(map(self._why_missing, unable))
                 self._give_up(None, EXIT_FAILED, f"{why}, and no spare came in time")
+
+    # ------------------------------------------------------------------ cut links
+
+    def _suspect_link(self) -> Link | None:
+        return self._cuts.suspect(self.members, self._quarantine.cut_off)
+
+    def _ends_start(self, link: Link) -> bool:
+        """Whether the restore needs a link that is cut, or another spare can do without it."""
+        formation = self._hard.formation
+        needed = formation is not None and link.peer in formation.restore.needed_by(link.node)
+        replaceable = not self._quarantine.swap_refusal(self._staying(), self.members)
+        return self._cuts.is_cut(link) and (needed or replaceable)
+
+    def _links_allow_start(self) -> bool:
+        """Act on a suspect link while no rank is alive; False while the next start has to wait."""
+        link = self._suspect_link()
+        if link is None or self._quarantine.entry(link.node):
+            return True
+        if not self._cuts.is_cut(link):
+            self._explain(str(link))
+            return False
+        quarantine, present, members = self._quarantine, self._staying(), self.members
+        blames_peer = link.peer in members and quarantine.cut_off_from(link.peer, present)
+        if blames_peer and self._final.enabled:
+            if not self._try_to_save():
+                return False
+            if self._final.handover.settled:  # nothing needs the peer's snapshots any more
+                quarantine.swap_unreachable(link.peer, present)
+                return False
+        refusal = quarantine.swap_cut_off(link.node, link.peer, present, members)
+        if not refusal:
+            return False  # the next round seats the spare
+        self._announce_cut(link, refusal)
+        if link.tried and link.stalled_ticks < self._cuts.retry_ticks:
+            self._explain(str(link))
+            return False
+        return not self._final.enabled or self._try_to_save()
+
+    def _announce_cut(self, link: Link, refusal: str) -> None:
+        if link.announced:
+            return
+        link.announced = True
+        then = "the job keeps the newest snapshot, and waits for the link or a spare"
+        if self._final.enabled:
+            then = "the other nodes save the newest snapshot, and the ranks start from there"
+        text = f"{link} for {CUT_S:g} s, and {refusal}: {then}. Check the network between them"
+        self._say("warning", text, {"epoch": self._hard.epoch})
+
+    def _watch_links(self) -> None:
+        """Once per tick: a cut link is waited for as long as a lost node."""
+        self._cuts.tick()
+        waits = self._phase in (Phase.GATHERING, Phase.STARTING)
+        if waits and (link := self._suspect_link()) and self._link_ticks_left(link) < 0:
+            self._ask_stop(f"{link}, and no spare came within launch.replace_timeout_s")
+
+    def _link_ticks_left(self, link: Link) -> float:
+        limit = self._quarantine.policy.replace_ticks
+        return limit - link.ticks if limit and link.tried else math.inf
+
+    def _link_wait(self, tick_s: float, after_s: float = 0.0) -> Wait | None:
+        link = self._suspect_link()
+        if link is None or self._hard.ending or link.stalled_ticks * tick_s < after_s:
+            return None
+        starting = self._phase is Phase.STARTING
+        if link.tried:
+            left_s = self._link_ticks_left(link) * tick_s
+            return phase_waits.for_cut_link(link, left_s, starting=starting)
+        left_s = max(0, self._cuts.cut_ticks - link.stalled_ticks) * tick_s
+        return phase_waits.for_suspect_link(link, left_s)
 
     # ------------------------------------------------------------------ draining
 
@@ -1429,12 +1515,10 @@ class Membership:
             if ranks := phase_waits.for_exit(self._roster, ticks * tick_s, key, parking=parking):
                 yield ranks
             elif self._awaited is None:
-                yield save or Wait("restart", f"a retry: {self._reason}")
+                yield save or self._link_wait(tick_s) or Wait("restart", f"a retry: {self._reason}")
         elif phase in (Phase.FORMING, Phase.STARTING):
             behind = [r for r in reports if r.epoch != epoch or r.state not in _RUNS]
-            formation = self._hard.formation
-            restore = phase_waits.for_restore(behind, formation.restore) if formation else None
-            yield restore or phase_waits.for_start(behind, forming=phase is Phase.FORMING)
+            yield self._start_wait(behind, tick_s)
         elif phase is Phase.PAUSING:
             moving = bool(self._hard.leaving)
             busy = [r.node for r in reports if not has_paused(r)] if moving else busy
@@ -1445,6 +1529,14 @@ class Membership:
             yield save
         elif running and 0 < len(busy) < len(reports):
             yield Wait("end", f"the script to end on {name_nodes(busy)}", routine=True)
+
+    def _start_wait(self, behind: list[NodeReport], tick_s: float) -> Wait:
+        """A link that holds the start up, or else a long transfer, or else the script."""
+        formation = self._hard.formation
+        current = [report for report in behind if report.epoch == self._hard.epoch]
+        restore = phase_waits.for_restore(current, formation.restore) if formation else None
+        start = phase_waits.for_start(behind, forming=self._phase is Phase.FORMING)
+        return self._link_wait(tick_s, after_s=_STALL_SHOWN_S) or restore or start
 
     # ------------------------------------------------------------------ directives
 

@@ -278,6 +278,22 @@ class NodeMember:
         """Whether it is known that this agent will start no more ranks."""
         return self._abandoned or self._wanted.order is Order.FINISH or bool(self._report.signals)
 
+    def sources_to_probe(self) -> list[str]:
+        """The addresses of the snapshot managers that this node has to reach, until it trains.
+
+        One that has not answered stays among them in later generations, whatever those restore.
+        """
+        formation, report = self._formation, self._report
+        if formation is None or self.is_spare or self._phase in (Phase.RUNNING, Phase.DONE):
+            return []
+        addresses = set(report.unreachable)
+        if self._phase in (Phase.FORKING, Phase.STARTING):
+            needed = set(formation.restore.needed_by(report.node))
+            places = (*formation.places, *formation.donors)
+            addresses &= {place.smp_address for place in places}
+            addresses |= {place.smp_address for place in places if place.node in needed}
+        return sorted(addresses - {""})
+
     # ------------------------------------------------------------------ the machine
 
     def tick(self) -> None:
@@ -512,7 +528,7 @@ class NodeMember:
         """Every local rank completed its first step; ``phases`` says when what happened."""
         if epoch == self._epoch and self._phase in (Phase.FORKING, Phase.STARTING):
             self.ranks_forked(epoch)  # steps are proof enough
-            self._tell(phases=phases)
+            self._tell(phases=phases, unreachable=())
             self._enter(Event.STEPPED)
 
     def rank_failed(self, epoch: int, failure: RankFailure) -> None:
@@ -671,6 +687,11 @@ class NodeMember:
     def transferring(self, transfers: tuple[Transfer, ...]) -> None:
         """The long transfers that are under way."""
         self._tell(transfers=transfers)
+
+    def probed(self, unanswered: Sequence[str]) -> None:
+        """These of :meth:`sources_to_probe` have not answered, and the others have."""
+        trains = self._phase in (Phase.RUNNING, Phase.DONE)
+        self._tell_now(unreachable=() if trains else tuple(unanswered))
 
     def warming(self, warming: bool) -> None:
         """Whether the fork server is still busy with its imports."""

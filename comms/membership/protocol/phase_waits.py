@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 
+from ftrain.comms.membership.protocol.cuts import Link
 from ftrain.comms.membership.protocol.flush import CheckpointCommit
 from ftrain.comms.membership.protocol.roster import AT_REST, Roster, name_nodes
 from ftrain.comms.protocol.messages import (
@@ -48,7 +49,9 @@ def for_start(behind: Sequence[NodeReport], *, forming: bool) -> Wait:
 def for_restore(behind: Sequence[NodeReport], plan: RestorePlan) -> Wait | None:
     """A long rebuild, or else a long read; None without either."""
     step = plan.version.step if plan.version else 0
-    if transfers := _transfers(behind, TransferKind.REBUILD):
+    planned = {rebuild.node for rebuild in plan.rebuilds}
+    rebuilding = (report for report in behind if report.node in planned)
+    if transfers := _transfers(rebuilding, TransferKind.REBUILD):
         what = f"step {step} to be rebuilt from parity"
     elif transfers := _transfers(behind, TransferKind.READ):
         what = f"the {'snapshot' if plan.in_memory else 'checkpoint'} of step {step} to be read"
@@ -56,6 +59,18 @@ def for_restore(behind: Sequence[NodeReport], plan: RestorePlan) -> Wait | None:
         return None
     wait = Wait("start", what, limit="no deadline while it advances", routine=True)
     return wait.with_slowest(transfers)
+
+
+def for_suspect_link(link: Link, left_s: float) -> Wait:
+    """A link that may yet come back.  After ``left_s``, the job stops counting on it."""
+    then = "and then for another spare or the checkpoint"
+    return Wait("link", f"node {link.node} to reach node {link.peer}, {then}", left_s)
+
+
+def for_cut_link(link: Link, left_s: float, *, starting: bool) -> Wait:
+    """A cut link in a job that has no other spare.  After ``left_s``, the job stops."""
+    what = "the ranks' first step, or a spare" if starting else "the link to come back, or a spare"
+    return Wait("link", f"{what}: {link}", left_s, "launch.replace_timeout_s")
 
 
 def _transfers(reports: Iterable[NodeReport], kind: TransferKind) -> dict[int, Transfer]:

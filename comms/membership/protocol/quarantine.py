@@ -22,8 +22,8 @@ from ftrain.comms.membership.protocol.roster import is_at_rest
 from ftrain.comms.protocol.messages import NodeReport, Notice
 
 # Why a node is in quarantine, in the order in which such nodes are recalled.
-_KINDS = ("request", "health", "stuck", "failures", "reset")
-_REQUEST, _HEALTH, _STUCK, _FAILURES, _RESET = _KINDS
+_KINDS = ("link", "request", "health", "stuck", "failures", "reset")
+_LINK, _REQUEST, _HEALTH, _STUCK, _FAILURES, _RESET = _KINDS
 _NEVER = 1 << 62  # as `row_epoch`: there has been progress since everything
 
 
@@ -52,6 +52,7 @@ class Quarantined:
     since: int
     check: int = 0  # the newest health check that was asked of this node alone
     expired: bool = False  # its time is over, and `check` decides
+    peer: int = -1  # the node that it could not reach
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +104,11 @@ class Quarantine:
     def stuck(self) -> frozenset[int]:
         """Nodes whose ranks are not waited for."""
         return frozenset(entry.node for entry in self.state.nodes if entry.kind == _STUCK)
+
+    @property
+    def cut_off(self) -> frozenset[int]:
+        """Nodes that were replaced because of a cut link."""
+        return frozenset(entry.node for entry in self.state.nodes if entry.kind == _LINK)
 
     def check_of(self, node: int) -> int:
         """The health check that a node has to pass; 0: none."""
@@ -210,10 +216,35 @@ class Quarantine:
             self._change(replace(self.state, blame=blame))
             self._acquit(refuted, "its replacement has the same problem")
             return "the problem followed these ranks to a spare, so it is not the node's"
-        refusal = self._refusal(self.spares(present, members), members)
+        refusal = self.swap_refusal(present, members)
         if not refusal:
             self._swap(fault, epoch, _REQUEST, cause)
         return refusal
+
+    def swap_cut_off(
+        self, node: int, peer: int, present: Sequence[NodeReport], members: Collection[int]
+    ) -> str:
+        """Quarantine a new member that can't reach ``peer``; otherwise returns why not."""
+        if refusal := self.swap_refusal(present, members):
+            return refusal
+        self._change(replace(self.state, swaps=(*self._recent_swaps(), self._now)))
+        self._quarantine(node, _LINK, f"it can't reach node {peer}", peer)
+        return ""
+
+    def cut_off_from(self, peer: int, present: Sequence[NodeReport]) -> list[Quarantined]:
+        """The present nodes that were replaced because they could not reach ``peer``."""
+        there = {report.node for report in present}
+        return [entry for entry in self.state.nodes if entry.peer == peer and entry.node in there]
+
+    def swap_unreachable(self, peer: int, present: Sequence[NodeReport]) -> None:
+        """Quarantine a node that a second one can't reach, and release the first in its place."""
+        for entry in self.cut_off_from(peer, present):
+            self._release(entry, f"its replacement can't reach node {peer} either")
+        self._quarantine(peer, _LINK, "several nodes can't reach it")
+
+    def swap_refusal(self, present: Sequence[NodeReport], members: Collection[int]) -> str:
+        """Why no member can be replaced now; "" if one can."""
+        return self._refusal(self.spares(present, members), members)
 
     def await_resets(
         self, nodes: Collection[int], present: Sequence[NodeReport], size: int, *, explain: bool
@@ -302,8 +333,8 @@ class Quarantine:
         self._change(replace(self.state, swaps=swaps, blame=self.state.blame.with_trial(trial)))
         self._quarantine(fault.node, kind, cause)
 
-    def _quarantine(self, node: int, kind: str, cause: str) -> None:
-        self._put(Quarantined(node, kind, cause, self._now, self.check_of(node)))
+    def _quarantine(self, node: int, kind: str, cause: str, peer: int = -1) -> None:
+        self._put(Quarantined(node, kind, cause, self._now, self.check_of(node), peer=peer))
         data: dict[str, object] = {"node": node, "cause": cause, "released": False}
         self._announce(Notice("quarantine", f"node {node} is quarantined: {cause}", data))
 

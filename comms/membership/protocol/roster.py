@@ -271,6 +271,10 @@ class Roster:
             return "was lost: it is silent for longer than its lease"
         return ""
 
+    def is_silent(self, nodes: Iterable[int], ticks: int) -> bool:
+        """Whether one of ``nodes`` has not reported for more than ``ticks``."""
+        return any(entry.silent_ticks > ticks for entry in self._select(nodes))
+
     def may_return(self) -> tuple[int, ...]:
         """Nodes that are silent, yet not known to be dead, and not for very long."""
         return tuple(
