@@ -173,8 +173,8 @@ class RebuildSchedule:
         self, holders: Sequence[Collection[int]], avoided: Collection[int] = ()
     ) -> None:
         """Divide what is left among these nodes; only while no task is running."""
-        self._holders = holders
         self._avoided = avoided
+        self._holders = holders
         queues, self._queues = self._queues, defaultdict(deque)
         for queue in queues.values():
             for task in queue:

@@ -88,12 +88,13 @@ class Job:
             self.machine.tick()
             self.take()
 
-    def form(self, step: int | None = None, **fields: Any) -> int:
+    def form(self, step: int | None = None, rebuilds=(), **fields: Any) -> int:
         """Make the formation that is asked for; returns its epoch."""
         form = self.effects.pop()
         assert isinstance(form, Form)
         version = None if step is None else VersionId(form.epoch - 1, step)
         plan = RestorePlan("fresh" if version is None else "memory", version)
+        plan = replace(plan, level="parity", rebuilds=rebuilds) if rebuilds else plan
         formation = Formation(form.epoch, form.places, "h", 1, plan, form.restarts, **fields)
         self.machine.formed(form.epoch, formation)
         self.take()

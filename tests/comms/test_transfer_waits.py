@@ -17,7 +17,9 @@ from ftrain.comms.process import pid_namespace
 from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,
+    Rebuild,
     RestorePlan,
+    RoundId,
     StopRequest,
     Transfer,
     VersionId,
@@ -26,6 +28,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.waits import TransferMeter, Wait
 from ftrain.comms.telemetry import Word
 from ftrain.launch.agent import rescue
+from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.transfers import NodeTransfers
 from ftrain.launch.cli.commands import main
 from ftrain.launch.common.events import WaitData
@@ -74,7 +77,8 @@ def test_an_agent_reports_the_rebuild_and_then_the_sum_of_its_ranks():
 def test_a_restore_shows_the_rebuild_and_then_the_slowest_reader():
     job = Job(nodes=3)
     job.say()
-    job.say(epoch=job.form(7), state=STARTING, transfers=(transfer("read", rate=2),))
+    epoch = job.form(7, rebuilds=(Rebuild(RoundId(1, 1), 5, 1),))
+    job.say(epoch=epoch, state=STARTING, transfers=(transfer("read", rate=2),))
     events, clock = [], iter((0, 5))
     tracker = WaitTracker(events.append, lambda: next(clock))
     for one in (transfer("rebuild"), transfer("read", 60, 0)):
@@ -90,6 +94,33 @@ def test_a_restore_shows_the_rebuild_and_then_the_slowest_reader():
             "node 1: 60 GB of 100 GB, no recent progress",
         ],
     ]
+
+
+@pytest.mark.parametrize("rebuilds", [(), (Rebuild(RoundId(1, 1), 5, 1),)])
+def test_an_abandoned_rebuild_is_not_shown(rebuilds):
+    job = Job()
+    job.say()
+    epoch = job.form(5, rebuilds=rebuilds)
+    job.say(0, epoch=epoch, state=STARTING)
+    job.say(1, epoch=epoch - bool(rebuilds), state=STARTING, transfers=(transfer("rebuild"),))
+    (wait,) = job.machine.waits(1.0)
+    assert (wait.what, wait.transfer) == ("the script's setup and first step on nodes 0, 1", None)
+
+
+def test_an_agent_drops_a_late_report_of_an_abandoned_rebuild():
+    machine = SimpleNamespace(report=SimpleNamespace(node=1))
+    job = SimpleNamespace(config=resolve(["snapshot=off"]))
+    callbacks = dict.fromkeys(("ranks_running", "on_boundaries", "on_change", "on_usage_error"))
+
+    async def shown(plan):
+        machine.formation = SimpleNamespace(restore=plan)
+        snapshots = NodeSnapshots(job, machine, None, None, None, **callbacks)
+        snapshots._from_manager(RebuildProgress(VERSION, 5, 10, 100))
+        return snapshots.transfers.rebuild is not None
+
+    rebuilt = RestorePlan("parity", VERSION, rebuilds=(Rebuild(RoundId(1, 1), 5, 1),))
+    assert asyncio.run(shown(rebuilt))
+    assert not asyncio.run(shown(RestorePlan("durable", VERSION)))
 
 
 def test_a_write_is_shown_only_when_the_job_waits_for_it():

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from launching import wait_for
 from sharded_job import SOURCE, ShardedRun, read_losses
-from test_node_namespaces import NODES, command_of, hosts, ip, reached  # noqa: F401
+from test_node_namespaces import NODES, Host, command_of, hosts, ip, reached  # noqa: F401
 
 from ftrain.launch.reporting.status import read_status, status_text
 
@@ -68,13 +68,15 @@ class Job:
         self.tc(f"tbf rate {8 * STATE_BYTES // REBUILD_S}bit burst 64kb latency 500ms")
         self.first, *_ = (self.start(host) for host in machines[:NODES])
         wait_for(lambda: reached(folder) == 10 and self.first.events("published"), 200)
-        self.start(machines[NODES])
-        wait_for(lambda: self.manager(NODES), 100)
+        for spare in machines[NODES:]:
+            self.start(spare)
+            wait_for(lambda spare=spare: self.manager(spare.node), 100)
 
     def start(self, host):
         (folder := self.folder / f"host{host.node}").mkdir(exist_ok=True)
         (folder / "train.py").write_text(SCRIPT)
-        tokens = f"""--nnodes={NODES} --spares=1 --node-rank={host.node} --run-id=slow
+        spares = len(self.hosts) - NODES
+        tokens = f"""--nnodes={NODES} --spares={spares} --node-rank={host.node} --run-id=slow
             --rdzv-endpoint=10.77.0.1:29666 snapshot.interfaces=ib0 snapshot.parity_lag_max=1
             snapshot.parity_wait_share_max=1 snapshot.scrub_every_s=0 checkpoint.every_steps=6
             checkpoint.dir={self.folder}/checkpoints train.py {STEPS} {WIDTH} 0.05"""
@@ -96,6 +98,11 @@ class Job:
     def lose_node(self, until):
         self.hosts[2].kill()
         wait_for(lambda: self.received("ib0") > until, 120)
+
+    def cut(self, state):
+        """The switch drops the packets between node 1 and the first spare, on both networks."""
+        for port in ("port1", "fast1", f"port{NODES}", f"fast{NODES}"):
+            ip("-n", self.switch, "link", "set", port, "type", "bridge_slave", "isolated", state)
 
     def finish(self):
         self.tc("pfifo")
@@ -136,6 +143,39 @@ def test_a_survivor_is_lost_in_the_middle(undisturbed, job):
     job.start(job.hosts[1])
     assert job.finish() == undisturbed
     assert job.first.events("incident")[-1]["restore"]["level"] == "durable"
+
+
+def test_a_second_spare_takes_over_if_the_first_is_cut_off_from_a_survivor(
+    undisturbed,
+    hosts,  # noqa: F811
+    tmp_path,
+):
+    hosts.append(Host(NODES + 1, f"ftrain-test-{os.getpid()}"))
+    job = Job(hosts, tmp_path)
+    job.lose_node(until=0.1)
+    job.cut("on")
+    wait_for(lambda: job.first.events("rebuilt"), 200)
+    assert job.finish() == undisturbed
+    assert "node 3 (gpu3) is quarantined: it can't reach node 1 (gpu1)" in job.first.shown
+    restore = job.first.events("incident")[-1]["restore"]
+    assert (restore["level"], restore["version"]["step"]) == ("parity", 9)
+    assert [rebuild["node"] for rebuild in restore["rebuilds"]] == [4]
+
+
+def test_without_a_second_spare_the_job_names_the_hosts_saves_and_waits(undisturbed, job):
+    def status():
+        return status_text(read_status(job.first.run_dir), single_job=True)
+
+    job.lose_node(until=0.1)
+    job.cut("on")
+    cut = "node 3 (gpu3) can't reach node 1 (gpu1)"
+    wait_for(lambda: f"or a spare: {cut}" in status(), 200)
+    assert "to be rebuilt" not in status()
+    assert f"{cut} for 20 s, and no spare is available" in job.first.shown
+    job.cut("off")
+    assert job.finish() == undisturbed
+    restore = job.first.events("incident")[-1]["restore"]
+    assert (restore["level"], restore["version"]["step"]) == ("durable", 9)
 
 
 def test_a_survivor_holds_a_corrupt_byte(undisturbed, job):

@@ -20,6 +20,8 @@ from ftrain.comms.membership.protocol.transitions import Phase
 
 LOST_AT = 40
 
+pytestmark = pytest.mark.slow
+
 
 def machines(membership=Membership, **others):
     """A tick is a second, so a link counts as cut after 20."""
@@ -46,13 +48,17 @@ def test_cuts_among_other_faults_break_no_invariant(drawn, seeds):
             pytest.fail(f"{shrunk}\n{failure(shrunk, machines())}")
 
 
-def cut(style, *, spares=1, ticks=FOREVER, cuts=1, more=(), seed=0, using=None, **options):
+def cut(style, *, spares=1, ticks=FOREVER, cuts=1, silent=False, seed=0, using=None, **options):
     """Node 1 is lost for good, and each of the first ``cuts`` spares can't reach node 2."""
     options = {"save_at_end": True, "max_restarts": 1} | options
     faults = [Fault(LOST_AT, "node_dies", 1, ticks=FOREVER)]
     faults += [Fault(LOST_AT, "pair_cut", 0, 1, ticks, style)] * cuts
-    schedule = Schedule(seed, Options(nodes=3, spares=spares, **options), (*faults, *more))
+    schedule = Schedule(seed, Options(nodes=3, spares=spares, **options), tuple(faults))
     cluster = Cluster(schedule, using or machines())
+    while silent and not cluster.pair_cuts.cuts:
+        cluster.tick()
+    if silent:
+        cluster.network.cut(2, "coordinator", FOREVER)
     run(cluster, LOST_AT + 110)
     assert cluster.delivered["pair cut"] == cuts
     return cluster
@@ -142,12 +148,11 @@ def test_a_copy_that_advances_is_not_given_up():
 
 def silent_peer():
     """Node 2 is cut off from the coordinator too, and its lease is long."""
-    silence = Fault(LOST_AT + 2, "cut", 2, ticks=FOREVER)
-    return cut("drop", spares=2, more=[silence], lease_ticks=500).reasons
+    return cut("drop", spares=2, silent=True, lease_ticks=500).membership.phase
 
 
 def test_a_link_to_a_silent_node_is_not_to_blame():
-    assert silent_peer() == []
+    assert silent_peer() is Phase.STARTING
 
 
 # ---- mutants
@@ -197,4 +202,4 @@ def test_a_timeout_that_ignores_silence_is_caught(monkeypatch):
     monkeypatch.setattr(
         "ftrain.comms.membership.protocol.roster.Roster.is_silent", lambda *_: False
     )
-    assert silent_peer() != []
+    assert silent_peer() is Phase.STOPPING

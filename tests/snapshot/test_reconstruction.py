@@ -8,12 +8,13 @@ from contextlib import closing, contextmanager
 from dataclasses import astuple
 
 import pytest
-from damage_trials import SECRET, VERSION, Trial, is_sealed, running_loop, sealed_image
+from damage_trials import ROUND, SECRET, VERSION, Trial, is_sealed, running_loop, sealed_image
 from parity_samples import write_parity
 
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import CorruptionError, PeerLostError
+from ftrain.comms.protocol.messages import Rebuild
 from ftrain.snapshot import chunks
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes
@@ -21,6 +22,7 @@ from ftrain.snapshot.network import Connections
 from ftrain.snapshot.parity.damage import find_damage
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import ParityReader, ParityWriter
+from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.parity.reuse import ReusableBlocks
 from ftrain.snapshot.parity.stripes import Summer
 from ftrain.snapshot.parity.survivors import HopelessError
@@ -134,6 +136,42 @@ def test_a_survivor_that_fails_in_the_middle_costs_what_was_under_way(parity, re
             with pytest.raises(PeerLostError, match="snapshot manager of node 2"):
                 group.rebuilt()
             assert not any(map(is_sealed, group.room.values()))
+
+
+def rebuild_across_a_cut(group, writer, pair, after, monkeypatch):
+    """As a survivor does for a checkpoint.  The ``pair`` lose their link at the ``after``th sum."""
+    sums, connect = [], Source.connect
+
+    def connect_unless_cut(source, *arguments):
+        if {source._identity.node, source.node} == pair and len(sums) >= after:
+            source.close()
+            raise PeerLostError("can't connect: No route to host")
+        return connect(source, *arguments)
+
+    monkeypatch.setattr(Source, "connect", connect_unless_cut)
+    monkeypatch.setattr("ftrain.snapshot.protocol.rebuild.RANGE_BYTES_MIN", 1 << 17)
+    monkeypatch.setattr("ftrain.snapshot.protocol.rebuild.RANGE_BYTES_MAX", 1 << 17)
+    for node in group.nodes.values():
+        node.before = lambda request: isinstance(request, SumRequest) and sums.append(request)
+    network = group.nodes[writer].server.network
+    peers = Connections(network, lambda node: group.nodes[node].listening.address)
+    order = Rebuild(ROUND, 0, writer)
+    Reconstruction(order, VERSION, peers, [*group.nodes], 0, detours=True).fill(group.room, 1)
+
+
+@pytest.mark.parametrize("after", [0, 9], ids=["before", "in the middle"])
+@pytest.mark.parametrize("writer", [1, 3])
+def test_a_final_save_goes_around_a_cut_between_two_survivors(writer, after, monkeypatch):
+    with group_of(4, 1) as group:
+        rebuild_across_a_cut(group, writer, {1, 2}, after, monkeypatch)
+        assert group.room == group.images[0]
+
+
+def test_a_final_save_without_a_way_around_the_cut_names_both_nodes(monkeypatch):
+    with group_of(3, 1) as group:
+        with pytest.raises(PeerLostError, match="node 1 gets no answer from node 2"):
+            rebuild_across_a_cut(group, 1, {1, 2}, 0, monkeypatch)
+        assert not any(map(is_sealed, group.room.values()))
 
 
 def test_lanes_encode_the_same_parity_as_one_thread_and_the_scrub_finds_each_range(monkeypatch):
