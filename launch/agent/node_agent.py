@@ -49,7 +49,7 @@ from ftrain.launch.agent.rank_runner import RankRunner
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.rescue import Rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
-from ftrain.launch.agent.source_probe import probe_sources
+from ftrain.launch.agent.source_probe import SourceProbe
 from ftrain.launch.agent.uploader import Uploader
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.heartbeat import answer_heartbeats
@@ -113,12 +113,13 @@ class Agent:
             on_change=self._write_node_file,
         )
         self._hardware = self._open_hardware()
+        self._sources = SourceProbe(job, self._machine, self._driver.pump)
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots
         self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
         self._effects: dict[type, Callable[[Any], None]] = {
-            ForkRanks: ranks.fork,
+            ForkRanks: self._fork,
             UpdatePeers: ranks.update_peers,
             KillRanks: ranks.kill,
             AbortRanks: ranks.abort,
@@ -146,7 +147,7 @@ class Agent:
         ]
         fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
         tasks.append(self._loop.create_task(fetching))
-        tasks.append(self._loop.create_task(probe_sources(self._job, self._machine)))
+        tasks.append(self._loop.create_task(self._sources.run()))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(
@@ -258,6 +259,10 @@ class Agent:
         if not self._machine.leaving:
             state = self._machine.phase, self._ranks.monitor.stalled
             self._loop.call_soon(self._hardware.follow, *state)
+
+    def _fork(self, effect: ForkRanks) -> None:
+        self._sources.probe_now()
+        self._ranks.fork(effect)
 
     def _check_health(self, effect: CheckHealth) -> None:
         def done(problem: str) -> None:

@@ -7,6 +7,8 @@ they ask for anything.  The coordinator decides what follows (``membership/proto
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 
 from ftrain.comms.channel import Identity, connect
 from ftrain.comms.errors import FtrainError
@@ -17,21 +19,38 @@ _EVERY_S = 1.0
 _ANSWER_S = 3.0
 
 
-async def probe_sources(job: JobSpec, machine: NodeMember) -> None:
-    """Connect to each of :meth:`NodeMember.sources_to_probe` and report, until cancelled."""
-    identity = Identity(job.run_id, "agent", machine.report.node, machine.report.incarnation)
-    secret = bytes.fromhex(job.secret)
+class SourceProbe:
+    """Connects to each of :meth:`NodeMember.sources_to_probe`; ``pump`` sends the report."""
 
-    async def answers(address: str) -> bool:
+    def __init__(self, job: JobSpec, machine: NodeMember, pump: Callable[[], None]) -> None:
+        report = machine.report
+        self._identity = Identity(job.run_id, "agent", report.node, report.incarnation)
+        self._secret = bytes.fromhex(job.secret)
+        self._machine = machine
+        self._pump = pump
+        self._due = asyncio.Event()
+
+    def probe_now(self) -> None:
+        """Ranks are starting.  If a link rejects them, the coordinator must already know why."""
+        self._due.set()
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_EVERY_S):
+                    await self._due.wait()
+            self._due.clear()
+            addresses = self._machine.sources_to_probe()
+            answered = await asyncio.gather(*map(self._answers, addresses))
+            unanswered = [one for one, ok in zip(addresses, answered, strict=True) if not ok]
+            self._machine.probed(unanswered)
+            self._pump()
+
+    async def _answers(self, address: str) -> bool:
         try:
-            channel = await connect(address, identity, secret, timeout_s=_ANSWER_S)
+            channel = await connect(address, self._identity, self._secret, timeout_s=_ANSWER_S)
         except FtrainError:
             return False
         channel.close()
         return True
-
-    while True:
-        await asyncio.sleep(_EVERY_S)
-        addresses = machine.sources_to_probe()
-        answered = await asyncio.gather(*map(answers, addresses))
-        machine.probed([one for one, ok in zip(addresses, answered, strict=True) if not ok])

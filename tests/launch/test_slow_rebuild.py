@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from launching import wait_for
+from launching import INTERVAL, wait_for
+from namespace_job import NamespaceJob
 from sharded_job import SOURCE, ShardedRun, read_losses
 from test_node_namespaces import NODES, Host, command_of, hosts, ip, reached  # noqa: F401
 
@@ -176,6 +177,27 @@ def test_without_a_second_spare_the_job_names_the_hosts_saves_and_waits(undistur
     assert job.finish() == undisturbed
     restore = job.first.events("incident")[-1]["restore"]
     assert (restore["level"], restore["version"]["step"]) == ("durable", 9)
+
+
+def test_a_copy_of_replicated_state_waits_for_a_link_that_rejects_packets(hosts, tmp_path):  # noqa: F811
+    def route(verb):
+        for one, other in ((hosts[1], hosts[NODES]), (hosts[NODES], hosts[1])):
+            ip("-n", one.name, "route", verb, "unreachable", f"{other.address}/32")
+
+    options = "--spares=1", "--max-restarts=1", "--run-id=cut", "--rdzv-endpoint=10.77.0.1:29666"
+    with NamespaceJob(hosts, tmp_path, *options, kind="ddp") as job:
+        for host in hosts[:NODES]:
+            job.start(host, f"--node-rank={host.node}")
+        job.train(4)
+        job.start(hosts[NODES], f"--node-rank={NODES}")
+        job.wait_joined(hosts[NODES])
+        route("add")
+        hosts[2].kill()
+        waiting = "or a spare: node 3 (gpu3) can't reach node 1 (gpu1)"
+        wait_for(lambda: waiting in job.shown(hosts[0]), 200)
+        route("del")
+        job.finish([hosts[0], hosts[1], hosts[NODES]])
+        assert job.events("incident")[-1]["steps_recomputed"] <= INTERVAL + 1
 
 
 def test_a_survivor_holds_a_corrupt_byte(undisturbed, job):
