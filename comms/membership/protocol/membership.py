@@ -676,9 +676,11 @@ class Membership:
             self._await_nodes(what, *self._vacancy_deadline(empty))
         elif not self._in_place.stopped(self._roster, self._hard.epoch):
             self._explain("waiting for the nodes to have no rank alive")
-        elif self._checkpoint.publishing is None and self._wait_ticks == 0:
-            if self._links_allow_start() and self._may_free():
-                self._grant()
+        elif self._checkpoint.publishing is None and self._wait_ticks == 0 and self._may_start():
+            self._grant()
+
+    def _may_start(self) -> bool:
+        return self._links_allow_start() and self._may_free()
 
     def _may_free(self) -> bool:
         """False until a job whose snapshots end has saved the newest one, or has failed to."""
