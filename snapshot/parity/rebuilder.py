@@ -109,6 +109,7 @@ class Rebuilder:
             if not self._has_been(version):  # else an earlier manager rebuilt it
                 self._on_rebuilt(await self._rebuild(order, version, peers, connections))
         except (FtrainError, OSError) as error:
+            self._on_progress(RebuildProgress(version, order.lost, 0, 0))  # nothing is under way
             self._on_trouble(
                 f"step {version.step} of node {order.lost} can't be rebuilt here: {error}"
             )
