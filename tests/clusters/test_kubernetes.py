@@ -1,18 +1,13 @@
 """The manifests fit the published schemas, and their commands train as a Job's pods would.
 
-No cluster runs here.  :class:`Pods` plays the Job controller and the kubelet with local processes.
+real_kubernetes/ tests the indexed Job and dead_hosts.yaml on a real cluster. Here :class:`Pods`
+plays the Job controller and the kubelet with local processes, for what that cluster can't do: the
+end-to-end test of CI, where no cluster can run, and Kubeflow's command, since it has no Kubeflow.
 """
 
-import json
 import os
 import re
-import shutil
-import ssl
 import subprocess
-import sys
-import threading
-from datetime import UTC, datetime, timedelta
-from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import yaml
@@ -22,7 +17,6 @@ from kubernetes_validate import ValidationError, validate
 from kubernetes_validate.utils import latest_version
 from own_host import on_host
 from s3_server import free_port
-from secured_etcd import authority, certificate
 
 from ftrain.comms.errors import UsageError
 from ftrain.launch.supervisor.scheduler_job import EXIT_REPEATED
@@ -103,66 +97,6 @@ def test_the_commented_lines_give_the_container_rdma(manifest):
     assert (security["runAsUser"], security["runAsNonRoot"]) == (0, False)
     assert container["resources"]["limits"]["rdma/rdma_shared_device_a"] == "1"
     assert {"name": "NCCL_NET", "value": "IB"} in container["env"]
-
-
-@pytest.mark.slow
-def test_only_a_pod_that_outlasts_its_grace_period_is_marked_as_failed(tmp_path):
-    """One round of dead_hosts.yaml's program, against a stand-in for the API server."""
-
-    def pod(name, phase, due_s=None):
-        metadata = {"name": name}
-        if due_s is not None:
-            due = datetime.now(UTC) + timedelta(seconds=due_s)
-            metadata["deletionTimestamp"] = due.strftime("%Y-%m-%dT%H:%M:%SZ")
-        return {"metadata": metadata, "status": {"phase": phase}}
-
-    pods = [pod("trains", "Running"), pod("drains", "Running", 120), pod("dead", "Running", -31)]
-    pods += [pod("done", "Succeeded", -600), pod("marked", "Failed", -600)]
-    requests = []
-
-    class Api(BaseHTTPRequestHandler):
-        def answer(self):
-            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            if self.headers["Authorization"] == "Bearer ours":
-                requests.append((self.command, self.path, body and json.loads(body)))
-            content = json.dumps({"items": pods}).encode()
-            self.send_response(200)
-            self.send_header("Content-Length", str(len(content)))
-            self.end_headers()
-            self.wfile.write(content)
-
-        do_GET = do_PATCH = answer
-
-    authority(tmp_path, "ca")
-    certificate(tmp_path, "server", "ca", "IP:127.0.0.1")
-    shutil.copy(tmp_path / "ca.pem", tmp_path / "ca.crt")
-    (tmp_path / "token").write_text("ours")
-    (tmp_path / "namespace").write_text("team")
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
-    (container,) = documents("dead_hosts.yaml")[-1]["spec"]["template"]["spec"]["containers"]
-    (program,) = container["args"]
-    with HTTPServer(("127.0.0.1", 0), Api) as server:
-        server.socket = tls.wrap_socket(server.socket, server_side=True)
-        for real, local in {
-            "kubernetes.default.svc": f"127.0.0.1:{server.server_port}",
-            "/var/run/secrets/kubernetes.io/serviceaccount": str(tmp_path),
-            "time.sleep(20)": "break",
-        }.items():
-            assert real in program
-            program = program.replace(real, local)
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            environment = {**os.environ, "no_proxy": "*"}
-            subprocess.run([sys.executable, "-c", program], env=environment, check=True)
-        finally:
-            server.shutdown()
-            thread.join()
-    assert requests == [
-        ("GET", "/api/v1/namespaces/team/pods?labelSelector=ftrain-node", b""),
-        ("PATCH", "/api/v1/namespaces/team/pods/dead/status", {"status": {"phase": "Failed"}}),
-    ]
 
 
 def stated(parsed, document):
@@ -261,11 +195,8 @@ class Pods(Run):
 
 @pytest.mark.end_to_end
 @pytest.mark.waits
-@pytest.mark.parametrize(  # the test with etcd runs the Indexed Job's command too
-    "manifest", [kubeflow_job, pytest.param(indexed_job, marks=pytest.mark.soak)]
-)
-def test_one_pod_is_evicted_and_then_all(manifest, tmp_path):
-    with Pods(tmp_path, *manifest()) as pods:
+def test_under_kubeflow_one_pod_is_evicted_and_then_all(tmp_path):
+    with Pods(tmp_path, *kubeflow_job()) as pods:
         pods.trains(generations=1)
         pods.evict(1)
         # SIGTERM would kill a replacement whose Python is still starting.
