@@ -52,7 +52,8 @@ class Prometheus:
 def scraping(folder, port):
     """Run the example configuration against ``port``."""
     config = yaml.safe_load((MONITORING / "prometheus.yml").read_text())
-    config["global"] = {"scrape_interval": "500ms", "evaluation_interval": "1s"}
+    # The rules look at one scrape a second, and must not miss the last one.
+    config["global"] = {"scrape_interval": "1500ms", "evaluation_interval": "1s"}
     del config["alerting"]  # the tests start no Alertmanager
     config["rule_files"] = [str(MONITORING / name) for name in config["rule_files"]]
     config["scrape_configs"][0]["static_configs"] = [{"targets": [f"127.0.0.1:{port}"]}]

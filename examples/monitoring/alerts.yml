@@ -1,31 +1,85 @@
 # The thresholds suit the default checkpoint intervals and steps of up to about a minute.
+#
+# A run is all hosts with the same job, namespace and run_id. If a label of yours tells runs apart
+# or routes their alerts, add it wherever this file has "namespace".
 groups:
   - name: ftrain
     rules:
+      # Each host's last exit code in each run, and when it was last scraped. The subqueries find a
+      # launch's last scrape, which an evaluation would usually miss.
+      - record: ftrain:host_exit_code
+        expr: >-
+          last_over_time((
+            max by (job, namespace, instance, run_id) (ftrain_run_info)
+            * on (job, instance) group_left ftrain_exit_code
+          )[2m:1s])
+      - record: ftrain:host_scraped_seconds
+        expr: max by (job, namespace, instance, run_id) (max_over_time(timestamp(ftrain_run_info)[2m:1s]))
+      # When each run ended, for a day. A run has not ended while any of its hosts answers.
+      - record: ftrain:run_ended_seconds
+        expr: >-
+          max by (job, namespace, run_id) (last_over_time(ftrain:host_scraped_seconds[1d]))
+          unless on (job, namespace, run_id) ftrain_run_info
+      # Its exit code is the last one that a host gave. It has none if others went on after that.
+      - record: ftrain:run_exit_code
+        expr: >-
+          max by (job, namespace, run_id) (
+            last_over_time(ftrain:host_exit_code[1d])
+            and topk by (job, namespace, run_id) (1,
+              last_over_time(ftrain:host_scraped_seconds[1d])
+              > on (job, namespace, run_id) group_left () (ftrain:run_ended_seconds - 90)
+              and last_over_time(ftrain:host_exit_code[1d]) >= 0
+            )
+          )
+
       - alert: FtrainTargetDown
-        expr: up{job="ftrain"} == 0 unless last_over_time(ftrain_exit_code[7d]) >= 0
+        # The second part is for a target that has not belonged to any run.
+        expr: >-
+          (ftrain:run_ended_seconds unless ftrain:run_exit_code)
+          or (
+            up{job="ftrain"} == 0
+            unless on (job, instance) last_over_time(ftrain_run_info[7d])
+            unless last_over_time(ftrain_exit_code[7d]) >= 0
+          )
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The launch has gone without an exit code, or its host is unreachable
+          summary: The launch has gone without an exit code, or none of its hosts is reachable
       - alert: FtrainRunFailed
-        expr: last_over_time(ftrain_exit_code[1d]) > 0 != 75
+        # The second part is for a launch that has failed before it could name its run.
+        expr: >-
+          ftrain:run_exit_code > 0 != 75
+          or (
+            last_over_time(ftrain_exit_code[1d]) > 0 != 75
+            unless on (job, instance) last_over_time(ftrain_run_info[1d])
+          )
         labels: {severity: critical}
         annotations:
           summary: The launch has failed with exit code {{ $value }}
       - alert: FtrainRunStopped
-        expr: last_over_time(ftrain_exit_code[1d]) == 75
+        expr: ftrain:run_exit_code == 75
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The run was stopped and saved 15 minutes ago, and has not been resumed
       - alert: FtrainRunFinished
-        expr: last_over_time(ftrain_exit_code[15m]) == 0
+        expr: ftrain:run_exit_code == 0 and time() - ftrain:run_ended_seconds < 900
         labels: {severity: info}
         annotations:
           summary: The run has finished
+      - alert: FtrainCoordinatorNotScraped
+        expr: >-
+          max by (job, namespace, run_id) (ftrain_run_info)
+          unless on (job, namespace, run_id) (ftrain_run_info and on (job, instance) ftrain_coordinator_up)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The coordinator's host is gone or gives no metrics, so most alerts can't fire
       - alert: FtrainTrainingStalled
-        expr: max without (rank) (changes(ftrain_step[10m])) == 0
+        expr: >-
+          max by (job, namespace, run_id, group) (
+            changes(ftrain_step[10m]) * on (job, instance, group) group_left (run_id) ftrain_run_info
+          ) == 0
         for: 5m
         labels: {severity: critical}
         annotations:

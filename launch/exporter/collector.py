@@ -34,7 +34,7 @@ from ftrain.launch.common.events import (
     parse_event,
 )
 from ftrain.launch.common.leader_address import coordinates_here
-from ftrain.launch.exporter.catalog import Sample, families
+from ftrain.launch.exporter.catalog import PREFIX, Sample, families
 from ftrain.launch.reporting.diagnosis import SYNDROMES, DiagnosisSummary
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES
@@ -369,7 +369,10 @@ class FleetSource:
 
 
 class RunCollector(Collector):
-    """Collects from all sources; one that fails is reported and does not hide the others."""
+    """Collects from all sources; one that fails is reported and does not hide the others.
+
+    It prints each series of ``run_info`` once, which the supervisor serves with the exit code.
+    """
 
     def __init__(self, sources: Sequence[JobSource | FleetSource]) -> None:
         self._sources = sources
@@ -377,6 +380,7 @@ class RunCollector(Collector):
         self._cached: list[Metric] = []
         self._expires_s = 0.0
         self._errors = 0
+        self._runs: set[str] = set()
 
     def collect(self) -> list[Metric]:
         """Called in the thread of each scrape."""
@@ -384,7 +388,18 @@ class RunCollector(Collector):
             if time.monotonic() >= self._expires_s:
                 self._cached = families(self._samples())
                 self._expires_s = time.monotonic() + _CACHE_S
+                self._print_new_runs()
             return self._cached
+
+    def _print_new_runs(self) -> None:
+        runs = [one for one in self._cached if one.name == f"{PREFIX}run_info"]
+        for run in (sample for family in runs for sample in family.samples):
+            # Run ids, versions and group numbers have no characters that need escaping.
+            labels = ",".join(f'{key}="{value}"' for key, value in run.labels.items())
+            if labels not in self._runs:
+                self._runs.add(labels)
+                sys.stdout.write(f"{run.name}{{{labels}}} 1\n")
+                sys.stdout.flush()
 
     def _samples(self) -> Iterator[Sample]:
         for source in self._sources:

@@ -21,6 +21,7 @@ from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_
 
 _STOPPED_S, _SILENT_TIMES = 5.0, 12  # the exporter's HeartbeatMonitor
 _SCRAPED = "scraped by "  # the exporter prints it for each scrape by Prometheus
+_RUN_INFO = "ftrain_run_info{"  # the exporter prints each series that begins with it
 _INTERVAL_S_MIN = 5.0  # also assumed after the first scrape
 _LAST_SCRAPE_S = 65.0  # Prometheus's default interval is a minute
 _LAST_SCRAPE_HURRIED_S = 6.0  # a scheduler may be about to kill the launch, or to start it again
@@ -61,6 +62,7 @@ class Exporter:
     ) -> None:
         self._processes, self._listener = processes, listener
         self._scrapers: dict[str, tuple[float, float]] = {}  # by host: last scrape, interval
+        self._runs: set[str] = set()  # they tell alert rules whose exit code it is
         if listener is None:
             return
         self._service = Service(
@@ -84,7 +86,8 @@ class Exporter:
             return
         self._service.stop(signal.SIGKILL)
         await wait_until(lambda: not self._service.alive, _STOPPED_S)
-        body = f"# TYPE ftrain_exit_code gauge\nftrain_exit_code {code}\n"
+        body = "".join(f"{line}\n" for line in ("# TYPE ftrain_run_info gauge", *self._runs))
+        body += f"# TYPE ftrain_exit_code gauge\nftrain_exit_code {code}\n"
         response = f"HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n\r\n{body}"
 
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -103,6 +106,8 @@ class Exporter:
             host, now_s = line.removeprefix(_SCRAPED), time.monotonic()
             last_s, _ = self._scrapers.get(host, (now_s, 0.0))
             self._scrapers[host] = now_s, max(now_s - last_s, _INTERVAL_S_MIN)
+        elif line.startswith(_RUN_INFO):
+            self._runs.add(line)
         else:
             self._warn(line)
 

@@ -6,7 +6,10 @@ import re
 import socket
 import threading
 import time
+from collections import defaultdict
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from itertools import product
 from unittest.mock import Mock
 
 import pytest
@@ -115,7 +118,7 @@ def test_the_manual_and_the_rules_name_the_metrics_that_exist():
 
 # Alert: a series, its healthy values, and values that fire it; one value a minute.
 ALERTS = {
-    "TargetDown": ('up{job="ftrain"}', "1x70", "0x70"),
+    "TargetDown": ('up{job="ftrain",instance="listed"}', "1x70", "0x70"),
     "TrainingStalled": ("ftrain_step", "0+1x70", "5x70"),
     "NotRunning": ('ftrain_job_phase{phase="running"}', "1x65 0x5", "0x70"),
     "CoordinatorDown": ("ftrain_coordinator_up", "1x70", "0x70"),
@@ -136,37 +139,34 @@ ALERTS = {
     "FleetShrunk": ("ftrain_fleet_groups", "2x70", "2x40 1x30"),
     "ExporterErrors": ("ftrain_exporter_errors_total", "1x70", "0+1x70"),
 }
-# Alert: the minutes for which a second launch ran, and the exit code of its last scrape.
-ENDS = {
-    "FtrainTargetDown": (40, -1),
-    "FtrainRunFailed": (40, 1),
-    "FtrainRunStopped": (40, 75),
-    "FtrainRunFinished": (60, 0),
-}
+RUN_ALERTS = ("RunFailed", "RunStopped", "RunFinished", "CoordinatorNotScraped")  # see RUNS
+
+
+def check_rules(folder, tests):
+    for test in tests:  # one at a time, because promtool has a time limit
+        suite = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": [test]}
+        (folder / "suite.yml").write_text(yaml.safe_dump(suite))
+        promtool("test", "rules", folder / "suite.yml")
 
 
 @pytest.mark.slow
 def test_each_alert_fires_on_its_own_problem_only(tmp_path):
     promtool("check", "config", MONITORING / "prometheus.yml")
     (group,) = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]
+    alerts = {rule["alert"] for rule in group["rules"] if "alert" in rule}
+    assert alerts == {f"Ftrain{alert}" for alert in (*ALERTS, *RUN_ALERTS)}
     tests = []
-    for rule in group["rules"]:
-        series = [{"series": "ftrain_elapsed_seconds", "values": "0+60x70"}] + [
-            {"series": name, "values": bad if f"Ftrain{alert}" == rule["alert"] else good}
+    for firing in ALERTS:
+        series = [
+            {"series": name, "values": bad if alert == firing else good}
             for alert, (name, good, bad) in ALERTS.items()
         ]
-        if ended := ENDS.get(rule["alert"]):  # the target goes down, which is no second alert
-            series = [
-                {
-                    "series": 'ftrain_exit_code{job="ftrain"}',
-                    "values": f"0 -1x{ended[0]} {ended[1]}",
-                },
-                {"series": 'up{job="ftrain"}', "values": f"1x{ended[0] + 2} 0x70"},
-            ]
+        series.append({"series": "ftrain_elapsed_seconds", "values": "0+60x70"})
+        series.append({"series": 'ftrain_run_info{run_id="a"}', "values": "1x70"})
         check = {
             "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
             "eval_time": "70m",
-            "exp_samples": [{"labels": f'{{alertname="{rule["alert"]}"}}', "value": 1}],
+            "exp_samples": [{"labels": f'{{alertname="Ftrain{firing}"}}', "value": 1}],
         }
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
     for interval_s, firing in (("300x70", [{"labels": "{}", "value": 2}]), ("2000x70", [])):
@@ -177,9 +177,141 @@ def test_each_alert_fires_on_its_own_problem_only(tmp_path):
         ]
         check = {"expr": "count(ALERTS)", "eval_time": "70m", "exp_samples": firing}
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
-    suite = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}
-    (tmp_path / "suite.yml").write_text(yaml.safe_dump(suite))
-    promtool("test", "rules", tmp_path / "suite.yml")
+    check_rules(tmp_path, tests)
+
+
+@dataclass
+class Host:
+    """A launch on one host. Times are in minutes, and the code stays -1 if it is killed."""
+
+    name: str
+    begin: float = 0
+    end: float = math.inf
+    code: int = -1
+    run: str = "a"  # empty if it has ended before the exporter knew it
+    namespace: str = ""
+    leads: bool = True
+    trains_until: float = math.inf  # 0 for a spare
+
+    def scraped(self, minute):
+        """The samples that Prometheus gets from it."""
+        found = {("up", ""): 1, ("ftrain_exit_code", ""): self.code if minute == self.end else -1}
+        if self.run:
+            found["ftrain_run_info", f'run_id="{self.run}"'] = 1
+        if minute < self.end and self.leads:
+            found["ftrain_coordinator_up", ""] = 1
+        if minute < self.end and self.trains_until:
+            found["ftrain_step", 'rank="0"'] = int(4 * min(minute, self.trains_until))
+        return found
+
+
+def other(name, **fields):
+    """A host that does not run the coordinator."""
+    return Host(name, leads=False, **fields)
+
+
+DRAINED = other("drained", end=5, code=75)
+DAY = 24 * 60
+# The hosts, and for some minutes all alerts that fire then, each with its run or target.
+RUNS = {
+    "drained": ([Host("0"), DRAINED], {6: [], 30: []}),
+    "lost": ([Host("0"), other("1", end=5)], {10: [], 30: []}),
+    "one host fails": ([Host("0"), other("1", end=5, code=1)], {6: [], 30: []}),
+    "idle spare": ([Host("0"), other("spare", trains_until=0)], {30: []}),
+    "stuck host is replaced": ([Host("0"), other("1", trains_until=1, end=20)], {19: [], 25: []}),
+    "new leader": ([Host("0", end=5), Host("1", begin=6), other("2")], {10: [], 30: []}),
+    "stalled": (
+        [Host("0", trains_until=2), other("1", trains_until=2), Host("b", run="b")],
+        {20: ["TrainingStalled a"]},
+    ),
+    "lost exporter": ([Host("0", end=5), other("1")], {10: [], 20: ["CoordinatorNotScraped a"]}),
+    "finished after a drain": (
+        [Host("0", end=5.5, code=0), DRAINED, other("missed its last scrape", end=5.75)],
+        {7: ["RunFinished a"], 30: []},
+    ),
+    "failed after a drain": ([Host("0", end=9, code=1), DRAINED], {8: [], 30: ["RunFailed a"]}),
+    "vanished after a drain": ([Host("0", end=9), DRAINED], {10: [], 30: ["TargetDown a"]}),
+    "stopped without its first host": (
+        [Host("0", end=4), other("1", end=5, code=75), other("2", end=5, code=75)],
+        {15: [], 25: ["RunStopped a"]},
+    ),
+    "stopped and resumed elsewhere": (
+        [Host("0", end=5, code=75), DRAINED, Host("new", begin=26)],
+        {25: ["RunStopped a"], 27: []},
+    ),
+    "failed, resumed and finished": (
+        [Host("0", end=5, code=1), other("1", end=5, code=1), Host("0", begin=10, end=15, code=0)],
+        {6: ["RunFailed a"], 11: [], 16: ["RunFinished a"], 35: []},
+    ),
+    "vanished and resumed": (
+        [Host("0", end=5), Host("new", begin=12)],
+        {10: ["TargetDown a"], 13: []},
+    ),
+    "several runs": (
+        [
+            Host("0"),
+            Host("1", run="b", end=5, code=75),
+            Host("2", run="c", end=5, code=1),
+            Host("3", run="d", end=5),
+            Host("4", namespace="other", end=5, code=75),
+        ],
+        {25: ["RunStopped b", "RunFailed c", "TargetDown d", "RunStopped a"]},
+    ),
+    "one run after the other on a host": (
+        [
+            Host("0", end=5.25, code=1),
+            Host("0", run="b", begin=5.5, end=5.75, code=0),
+            Host("0", run="c", begin=6),
+        ],
+        {10: ["RunFailed a", "RunFinished b"], 25: ["RunFailed a"]},
+    ),
+    "failed without a name": ([Host("0", run="", end=1, code=2)], {10: ["RunFailed 0"]}),
+    "a day after the end": (
+        [Host("0", end=9, code=0), DRAINED, Host("1", run="b", end=9, code=1)],
+        {DAY: ["RunFailed b"], DAY + 15: []},
+    ),
+}
+
+
+def scrapes(hosts, minutes, *, listed):
+    """promtool's series for four scrapes a minute. Service discovery lists no host that is gone."""
+    series = defaultdict(dict)
+    for host, index in product(hosts, range(4 * minutes + 1)):
+        target = f'job="ftrain",namespace="{host.namespace}",instance="{host.name}"'
+        if host.begin <= index / 4 <= host.end:
+            for (name, labels), value in host.scraped(index / 4).items():
+                series[f"{name}{{{target},{labels}}}"][index] = value
+        elif listed and index / 4 > host.end:
+            series[f"up{{{target},}}"].setdefault(index, 0)
+    for name, values in series.items():
+        words = [str(values.get(index, "stale")) for index in range(max(values) + 2)]
+        yield {"series": name.replace('namespace="",', ""), "values": " ".join(words)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("story", RUNS)
+def test_alerts_judge_the_run_and_not_each_host(story, tmp_path):
+    hosts, expected = RUNS[story]
+    subject = 'label_join(ALERTS{alertstate="firing"}, "of", "", "run_id", "instance")'
+    checks = []
+    for minute, alerts in expected.items():
+        labels = [f'{{alertname="Ftrain{name}",of="{of}"}}' for name, of in map(str.split, alerts)]
+        checks.append(
+            {
+                "expr": f"count by (alertname, of) ({subject})",
+                "eval_time": f"{minute}m",
+                "exp_samples": [{"labels": one, "value": 1} for one in labels],
+            }
+        )
+    tests = [
+        {
+            "interval": "15s",
+            "input_series": list(scrapes(hosts, max(expected), listed=listed)),
+            "promql_expr_test": checks,
+        }
+        for listed in (True, False)
+    ]
+    check_rules(tmp_path, tests)
 
 
 def test_the_exit_code_waits_for_a_scrape_that_has_not_timed_out():

@@ -124,6 +124,7 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
         launch.popen.terminate()
         assert launch.wait() == 75
         until(lambda: query("last_over_time(ftrain_exit_code[1h]) == 75"))
+        until(lambda: query('ALERTS{alertname="FtrainRunStopped", run_id=~"train-.+"}'))
 
 
 @pytest.mark.end_to_end
