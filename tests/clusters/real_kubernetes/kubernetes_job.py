@@ -118,10 +118,15 @@ class Job:
     # What has happened so far.
 
     def _refresh(self):
+        if self.outcome():
+            return
         for job in _changed_objects(self._job_changes):
             if job["metadata"]["uid"] == self._uid:
                 self.status = job["status"]
-        for pod in _changed_objects(self._pod_changes):
+        pods = list(_changed_objects(self._pod_changes))
+        if self.outcome():  # the pods' watch may lag behind the Job's
+            pods += json.loads(self.cluster.kubectl("get", "pods", "--output=json"))["items"]
+        for pod in pods:
             if pod["metadata"]["labels"].get("batch.kubernetes.io/controller-uid") == self._uid:
                 self._update_pod(pod)
 
@@ -196,6 +201,16 @@ class Job:
         self.wait_for(has_spare)
         self.wait_for_steps()
         self.say(f"the nodes {self.members()} train")
+
+    def wait_until_first_pod_trains(self):
+        """A job starts on the pods that are ready, so the first pod may begin as the spare."""
+        self.wait_until_whole()
+        if 0 not in self.members():
+            pod = self.pod(1)
+            self.evict(pod)
+            self.wait_for_successor(pod)
+            self.wait_until_whole()
+        assert 0 in self.members()
 
     def wait_for_successor(self, pod, timeout_s=WAIT_S):
         """Wait until a successor of that pod has started and printed something, and return it."""

@@ -7,7 +7,7 @@ pytestmark = [pytest.mark.end_to_end, pytest.mark.waits, pytest.mark.timeout(180
 
 def test_the_first_pods_host_dies(job):
     job.apply()
-    job.wait_until_whole()
+    job.wait_until_first_pod_trains()
     first, *others = (job.pod(index) for index in range(3))
     job.cluster.cut_power(first.node)
     if job.etcd:

@@ -1,5 +1,7 @@
 """On a real cluster, the first pod is lost, alone or with all others."""
 
+import re
+
 import pytest
 
 pytestmark = [pytest.mark.end_to_end, pytest.mark.timeout(1800)]
@@ -7,7 +9,7 @@ pytestmark = [pytest.mark.end_to_end, pytest.mark.timeout(1800)]
 
 def test_the_first_pod_is_killed_and_evicted_and_the_job_is_suspended(job):
     job.apply()
-    job.wait_until_whole()
+    job.wait_until_first_pod_trains()
 
     first = job.pod(0)
     job.kill(first)
@@ -15,7 +17,7 @@ def test_the_first_pod_is_killed_and_evicted_and_the_job_is_suspended(job):
     job.wait_until_whole()
     assert job.events("formation")[-1]["formation"]["restore"]["level"] in ("memory", "parity")
     if not job.etcd:  # with etcd, the spare has taken over before
-        assert "memory" in successor.shown.partition("resumes at step")[2].partition("\n")[0]
+        assert re.search(r"resumes at step \d+ from the other nodes' memory", successor.shown)
     assert "checkpoint of step" not in successor.shown
     assert "from the checkpoint" not in successor.shown
 
@@ -38,7 +40,7 @@ def test_the_first_pod_is_killed_and_evicted_and_the_job_is_suspended(job):
 @pytest.mark.parametrize("job", ["etcd"], indirect=True)  # otherwise the run needs the first pod
 def test_the_first_pod_is_replaced_after_the_run_has_finished(job):
     job.apply()
-    job.wait_until_whole()
+    job.wait_until_first_pod_trains()
     first, *others = (job.pod(index) for index in range(3))
     job.set_hosts_free(False)
     job.evict(first)
