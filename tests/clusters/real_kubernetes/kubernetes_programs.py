@@ -36,7 +36,7 @@ def own_cgroups():
 
 def _need_programs(*names):
     if missing := [name for name in names if not shutil.which(name)]:
-        pytest.skip(f"a Kubernetes cluster needs {' and '.join(missing)} on the PATH")
+        pytest.skip(f"a Kubernetes cluster needs these on the PATH: {', '.join(missing)}")
 
 
 def _need_success(what, *command, cwd=None):
