@@ -20,6 +20,7 @@ from s3_server import free_port
 
 from ftrain.comms.errors import UsageError
 from ftrain.launch.supervisor.scheduler_job import EXIT_REPEATED
+from ftrain.launch.supervisor.start import launch
 from ftrain.runtime.base.config.resolve import resolve
 
 OLDEST = "1.33"
@@ -139,16 +140,25 @@ class Pods(Run):
             text = text.replace(name, local)
         return text
 
-    def _start(self, index):
+    def command(self, index):
+        """The container's command line and variables."""
+        fields = {
+            "metadata.annotations['batch.kubernetes.io/job-completion-index']": str(index),
+            "metadata.labels['batch.kubernetes.io/controller-uid']": "the-jobs-uid",
+        }
         variables = {"PATH": PATH, "OMP_NUM_THREADS": "1", "JOB_COMPLETION_INDEX": str(index)}
         for variable in self._container["env"]:
-            source = variable.get("valueFrom", {})
-            value = str(index) if "fieldRef" in source else variable.get("value", "a long secret")
+            field = variable.get("valueFrom", {}).get("fieldRef")
+            value = fields[field["fieldPath"]] if field else variable.get("value", "a long secret")
             variables[variable["name"]] = self._localized(value)
         command = [*map(self._localized, self._container["command"]), *self._more]
+        return [*command, *self._container["args"]], variables
+
+    def _start(self, index):
+        command, variables = self.command(index)
         with (self.folder / f"pod-{index}.log").open("a") as log:
             self.pods[index] = subprocess.Popen(
-                [*on_host(f"pod-{index}"), *command, *self._container["args"]],
+                [*on_host(f"pod-{index}"), *command],
                 cwd=self.folder,
                 env={**os.environ, **variables},
                 stdin=subprocess.DEVNULL,
@@ -220,7 +230,9 @@ def etcd(tmp_path):
 
 @pytest.mark.end_to_end
 @pytest.mark.waits
-def test_with_etcd_an_elastic_job_shrinks_until_its_evicted_first_pod_is_back(tmp_path, etcd):
+def test_with_etcd_an_elastic_job_shrinks_until_its_evicted_first_pod_is_back(
+    tmp_path, etcd, monkeypatch, capfd
+):
     job, endpoint = indexed_job()
     job["spec"]["completions"] = 2
     more = ("--run-id=my-run", "store=etcd", f"store.endpoints={etcd.endpoints[0]}")
@@ -244,3 +256,11 @@ def test_with_etcd_an_elastic_job_shrinks_until_its_evicted_first_pod_is_back(tm
     assert [e["formation"]["restore"]["level"] for e in pods.events("formation")].count(
         "fresh"
     ) == 1
+
+    # A pod that comes now starts no process, so it can run in this one.
+    command, variables = pods.command(0)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+    assert launch(command[2:]) == 0
+    assert "this job's run is finished" in "".join(capfd.readouterr())
