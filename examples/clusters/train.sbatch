@@ -59,8 +59,9 @@ saved_steps() { events '"kind":"published"' "$@" | grep -o '"step":[1-9][0-9]*';
 saved_before=$(saved_steps 0)
 made_progress() { saved_steps | grep -qvxFf <(echo "$saved_before"); }
 
-# The run's newest end.  An allocation may have none of its own, and the hosts' clocks may differ.
-last_end() { grep -s '"kind":"end"' "$run_dir/events.jsonl" | tail -n 1; }
+# The run's newest end, or the failure of a whole command after it.  An allocation may have none of
+# its own, and the hosts' clocks may differ.
+last_end() { grep -Es '"kind":"(end|error)".*"exit_code":' "$run_dir/events.jsonl" | tail -n 1; }
 end_before=$(last_end)
 
 requeued=false

@@ -59,7 +59,7 @@ from ftrain.launch.common.console import Console
 from ftrain.launch.common.copied_runs import check_launch, former_path
 from ftrain.launch.common.devices import virtual_device
 from ftrain.launch.common.earlier_run import changed_arguments
-from ftrain.launch.common.events import write_event
+from ftrain.launch.common.events import ErrorEvent, write_event
 from ftrain.launch.common.fleet_job import fleet_run_id, read_fleet_job
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.leader_address import following_leaders
@@ -144,8 +144,19 @@ def _launch_command(words: list[str], request: LaunchRequest, config: FtrainConf
         with notifications(config, request.argv[0]) as config, command.redirected():
             code = _launch_script(with_job_note(request, config), config)
         if code == 0 and verify_plan() is None:  # `ftrain verify` ends the job before its last step
-            command.finish()
+            _finish_command(command, config)
         return code
+
+
+def _finish_command(command: Command, config: FtrainConfig) -> None:
+    """Let the command go on.  Its failure is logged, or a batch script would take the job's 0."""
+    try:
+        command.finish()
+    except FtrainError as error:
+        if config.launch.run_dir and not config.fleet.groups:
+            with _event_log(config, Path(config.launch.run_dir)) as log:
+                write_event(log, ErrorEvent(text=str(error), data={"exit_code": error.exit_code}))
+        raise
 
 
 def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
@@ -481,7 +492,7 @@ async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:
             async with waiting(HostWaits(run_dir, say), wait):
                 await assist_last_upload(config, launch.node_rank, say)
             return
-        with _event_log(job, Claim(run_dir, claimed_by).path) as log:
+        with _event_log(job.config, Claim(run_dir, claimed_by).path) as log:
             folder, hosts, node = Path(config.dir), _hosts(launch), launch.node_rank
             waits = HostWaits(run_dir, lambda text: None, partial(write_event, log))
             async with waiting(waits, wait):  # copy_last prints its own line
@@ -528,9 +539,9 @@ def _printer(events: EventsConfig) -> Iterator[Callable[[str], None]]:
 
 
 @contextmanager
-def _event_log(job: JobSpec, run_dir: Path) -> Iterator[EventLog]:
+def _event_log(config: FtrainConfig, run_dir: Path) -> Iterator[EventLog]:
     """Open the run's event log after its writer, the coordinator, has ended."""
-    bytes_max = job.config.events.bytes_max
+    bytes_max = config.events.bytes_max
     try:
         log = EventLog(run_dir / "events.jsonl", bytes_max)
     except OSError:  # to copy is more than to tell of it

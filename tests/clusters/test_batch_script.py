@@ -109,6 +109,11 @@ def test_the_recorded_code_wins_over_that_of_an_oom_kill(tmp_path, recorded, req
     assert (tmp_path / "calls").exists() == requeues
 
 
+def test_a_command_that_fails_after_its_job_fails_the_allocation(tmp_path):
+    failed = events.ErrorEvent(text="`bash` failed", data={"exit_code": 1})
+    assert allocation(tmp_path, 1, [saved(20), ended(0), failed]) == 1
+
+
 @pytest.mark.parametrize("code", [1, 137])
 def test_an_earlier_allocations_code_is_not_taken_whatever_its_clock_said(tmp_path, code):
     assert allocation(tmp_path, code, [TRAINED], skew_s=600) == code

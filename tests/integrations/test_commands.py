@@ -109,6 +109,7 @@ def test_a_shell_script_continues_after_its_job_but_not_after_a_stop(tmp_path):
     assert "'a b'`, on 2 ranks" in launch.shown
     assert "runs unprotected, because --attach protects only a command's first" in launch.shown
     assert "ended with exit code 1 after its job had finished" in launch.shown
+    assert [event["data"] for event in launch.events("error")] == [{"exit_code": 1}]  # for sbatch
 
 
 @pytest.mark.end_to_end
