@@ -6,6 +6,7 @@ from ftrain.comms.errors import FtrainError
 
 # Failed starts in a row.  An error recurs; kills from outside may stop.
 _EXITS_MAX, _KILLS_MAX = 3, 6
+SEE_OUTPUT = "the error is in that host's output"
 
 
 class CannotStartError(FtrainError):
@@ -18,5 +19,5 @@ def crash_loop_text(name: str, ended: str, count: int, *, killed: bool) -> str:
     """An error message if ``count`` failed starts in a row are too many, else the empty string."""
     if count < (_KILLS_MAX if killed else _EXITS_MAX):
         return ""
-    where = "" if killed else "; its complaint is above"
-    return f"the {name} ended with {ended} {count} times right after its start{where}"
+    where = "" if killed else f"; {SEE_OUTPUT}"
+    return f"the {name} ended {count} times right after its start, with {ended}{where}"

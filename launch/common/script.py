@@ -48,7 +48,10 @@ def check_script(name: str, *, module: bool) -> Script:
     except SyntaxError as error:
         if path.suffix == ".py" and error.lineno is not None:
             raise UsageError(f"syntax error in {path}, line {error.lineno}: {error.msg}") from None
-        raise UsageError(f"the script {name} is not a Python script: {error.msg}") from None
+        raise UsageError(
+            f"the script {name} is not a Python script: {error.msg}. For a shell script that starts"
+            " the training, give --attach; for one that is a rank, --no-python"
+        ) from None
     except ValueError as error:  # null bytes
         raise UsageError(f"the script {name} is not a Python script: {error}") from None
     digest = hashlib.blake2b(source, digest_size=16).hexdigest()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from itertools import zip_longest
 from pathlib import Path
 
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
@@ -146,8 +147,11 @@ class JobHosts:
 
     def add_ends(self) -> None:
         """Complete the summary's launches that ended without their coordinator."""
-        for launch in self._summary.launches.values():
+        launches = list(self._summary.launches.values())
+        for launch, later in zip_longest(launches, launches[1:]):
             own = self._end_of(launch.account.began_s, launch.last_event_s)
+            if own and later and own.ended_s >= later.account.began_s:
+                own = None  # that host has gone on in the later launch, which replaced node 0
             end = self.end if launch is self.launch else own
             if launch.exit_code is None and end is not None:
                 launch.exit_code, launch.ended_s = end.exit_code, end.ended_s

@@ -80,6 +80,7 @@ class Account:
     first_step: int = 0  # boundary that the launch began with
     step: int = 0  # boundary reached
     first_epoch: int = 0  # of its first generation
+    inherits_incident: bool = False  # it has replaced node 0, so that generation was a restart
     found_step: int = 0  # the lowest boundary that a generation was to restore
     step_offset: int | None = None  # `step` minus the newest trainer's; None before a restore
     complete: bool = False  # that trainer or Session has restored a state that has no step left
@@ -169,6 +170,7 @@ class Account:
         elapsed_s, lost_s = split.elapsed_s, split.lost_s
         starts = max(restarts + 1, self.failed_starts)
         failed = f" ({self.failed_starts} of {starts} starts failed)" if self.failed_starts else ""
+        restarts += self.inherits_incident
         if self.counted_step == 0 or not self.steps_known:
             return {
                 **self._steps_rows(),
@@ -272,6 +274,14 @@ class LaunchSummary:
         until_s = self.ended_s or now_s or self.last_event_s
         return self.account.time_split(until_s, until_s - (self.restarting_since_s or until_s))
 
+    def _count_incident(self, event: IncidentEvent) -> None:
+        account, detection_s = self.account, event.detection_s
+        if 0 < event.epoch < account.first_epoch:  # it began before this launch
+            account.inherits_incident = True
+            account.restart_before_s += event.restart_s
+            detection_s = 0.0
+        account.count(event.restart_s, event.steps_recomputed, detection_s, event.step_s)
+
     def add(self, event: Event) -> None:
         """Fold in the next event of this launch."""
         if event.wall_s:
@@ -298,11 +308,7 @@ class LaunchSummary:
                 self.account.failed_starts += 1
             case IncidentEvent():
                 self.incidents.append(event)
-                self.account.count(
-                    event.restart_s, event.steps_recomputed, event.detection_s, event.step_s
-                )
-                if 0 < event.epoch < self.account.first_epoch:  # the start was its restart
-                    self.account.restart_before_s += event.restart_s
+                self._count_incident(event)
                 self.account.steps_known &= event.steps_known
                 if event.check:
                     self.account.checks[event.check] += 1

@@ -22,7 +22,7 @@ from typing import IO, Any, TypeVar
 from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
 from ftrain.comms.membership.protocol.records import EXIT_FAILED
 from ftrain.comms.process import STOP_SIGNALS, hold_stop_signals
-from ftrain.launch.common.cannot_start import CannotStartError, crash_loop_text
+from ftrain.launch.common.cannot_start import SEE_OUTPUT, CannotStartError, crash_loop_text
 from ftrain.launch.common.children import Child, Children
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.heartbeat import PERIOD_S, HeartbeatMonitor
@@ -132,7 +132,7 @@ class Restarts:
         """An error message if the service is in a crash loop, else the empty string."""
         code = child.popen.returncode
         if code == CannotStartError.exit_code:
-            return f"the {child.name} can't start; its complaint is above"
+            return f"the {child.name} can't start; {SEE_OUTPUT}"
         return crash_loop_text(child.name, child.ended, self._quick, killed=code < 0)
 
 

@@ -42,10 +42,12 @@ class RecordedEnd:
     @property
     def text(self) -> str:
         """What a late host tells the user."""
-        how = "has failed with an error that restarts repeat" if self.exit_code else "is finished"
+        how = "has finished this run"
+        if self.exit_code:
+            how = "has failed with a bug that every restart repeats (see ftrain report)"
         return (
-            f"this job's run {how}, so this host exits with code {self.exit_code}. To launch it"
-            f" again, submit a new job, or unset {JOB_ID_VARIABLE}"
+            f"this job {how}, so this host starts no ranks. A new job would run the script again,"
+            f" as would a launch without {JOB_ID_VARIABLE}"
         )
 
 

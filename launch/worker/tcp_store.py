@@ -31,7 +31,8 @@ def serve_store(socket: LocalSocket, bind: str) -> NoReturn:
         socket.send(StoreServed(0, 0, str(error)))
         os._exit(1)
     except Exception as error:  # torch may not even be there: something hides a module of it
-        socket.send(StoreServed(0, 0, f"torch opens no store: {type(error).__name__}: {error}"))
+        problem = f"torch opens no store: {type(error).__name__}: {error}"
+        socket.send(StoreServed(0, 0, f"{problem} (run `ftrain doctor` on the first rank's host)"))
         os._exit(1)
     socket.send(StoreServed(os.getpid(), int(store.port)))
     socket.close()

@@ -16,6 +16,7 @@ from ftrain.configs.schema import DetectionConfig
 
 HANG_SHARE = 0.75  # of the hang timeout for which evidence must hold; the rest is for sampling
 WAIT_MARGIN = 2.0  # times the longest wait that has ended
+_USUAL_MARGIN = 1.5  # less, so that a report comes before a restart
 LOADING = "loading"  # the kind of wait of a rank that is idle in its data loader
 _DOUBLINGS_MAX = 20
 
@@ -97,6 +98,10 @@ class EndedWaits:
         waits = self._open.get(rank, {})
         for kind in [kind for kind, (_, before) in waits.items() if steps_done > before]:
             self.merge([(kind, waits.pop(kind)[0])])
+
+    def is_usual(self, kind: str, seconds: float) -> bool:
+        """Whether a wait of about this length has ended before, so that it needs no report."""
+        return seconds <= _USUAL_MARGIN * self._ended_s.get(kind, 0.0)
 
     def allow(self, config: DetectionConfig, kind: str, timeout: Timeout) -> Timeout:
         """``timeout``, or more if such a wait has ended before, up to ``user_stall_s``."""

@@ -452,6 +452,8 @@ class Watchdog:
         if restarts and min(held_ns, track.stalled_ns) > timeout.ns:
             yield Verdict(sample.rank, FailureKind.STALL, f"{how} ({timeout.setting})", RESTART)
         elif held_ns > self._config.user_warn_s * _SECOND_NS:
+            if sample.loading and self.ended_waits.is_usual(LOADING, held_ns / _SECOND_NS):
+                return
             if not restarts:
                 how += " (detection.user_warn_s)"
             elif track.worked_ns == self._now_ns:

@@ -139,7 +139,7 @@ def test_with_etcd_a_late_first_host_exits_with_0_and_a_new_job_runs_the_script(
     log = (run.run_dir / "events.jsonl").read_text()
     late = run.start(0)
     assert late.wait() == 0
-    assert "this job's run is finished" in late.shown
+    assert "has finished this run" in late.shown
     assert (run.run_dir / "events.jsonl").read_text() == log
 
     for weights in tmp_path.glob("weights-*"):
@@ -172,7 +172,6 @@ def test_a_replaced_first_host_reports_its_loss_and_the_true_source(tmp_path, st
     run.trains(generations=2)
     run.hurry()
     assert [host.wait() for host in (replacement, *others)] == [0, 0, 0]
-    print(replacement.shown)
     assert "in the other nodes' memory" in replacement.shown
     assert "from the other nodes' memory" in replacement.shown
     assert "the checkpoint" not in replacement.shown
@@ -180,6 +179,9 @@ def test_a_replaced_first_host_reports_its_loss_and_the_true_source(tmp_path, st
     assert incident["nodes"] == [[0, "was lost with its coordinator"]]
     assert incident["step"] == incident["restore"]["version"]["step"] + incident["steps_recomputed"]
     assert incident["detection_s"] > 0
+    summary = replacement.events("summary")[0]["data"]["rows"]
+    assert summary["restarts"] == "1"
+    assert "detection" not in summary["time lost"]  # that was before this launch
     assert weights_in(tmp_path) == undisturbed_weights()
 
 
@@ -210,6 +212,6 @@ def test_a_late_host_makes_up_for_the_last_upload(tmp_path):
     run_launch(tmp_path, *tokens, env={"FTRAIN_JOB_ID": "a"})
     shutil.rmtree(remote)  # as if the uploader had been killed
     late = run_launch(tmp_path, *tokens, env={"FTRAIN_JOB_ID": "a"})
-    assert "this job's run is finished" in late.shown
+    assert "has finished this run" in late.shown
     assert "step 120 was copied to" in late.shown
     assert list(remote.rglob("120.json"))

@@ -263,4 +263,4 @@ def test_with_etcd_an_elastic_job_shrinks_until_its_evicted_first_pod_is_back(
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
     assert launch(command[2:]) == 0
-    assert "this job's run is finished" in "".join(capfd.readouterr())
+    assert "has finished this run" in "".join(capfd.readouterr())

@@ -166,6 +166,15 @@ def test_the_survivors_end_counts_unless_the_job_went_on(run, capsys):
     assert "no end recorded" in second
 
 
+def test_a_killed_launch_does_not_get_the_end_of_the_one_that_replaced_it(run, capsys):
+    run.log("launch", 800, launch="2")
+    run.log("end", 10, launch="2", data={"exit_code": 0})
+    run.host(0, age_s=10, code=0, began_s=801)
+    run.host(1, age_s=10, code=0)  # it has taken part in both
+    show_report(run.path)
+    assert re.findall(r"launch (\d), .*: exit code 0", capsys.readouterr().out) == ["2"]
+
+
 def test_a_launch_that_is_killed_at_once_does_not_get_the_previous_ones_end(run):
     run.host(0, age_s=107, code=75)
     run.log("end", 107, data={"exit_code": 75})

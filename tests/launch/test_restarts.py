@@ -155,7 +155,7 @@ def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
         assert launch.wait() == 1, launch.shown
         assert time.monotonic() - began_s > 3  # there are pauses
         assert launch.gone_after(0)
-        assert "ended with SIGSEGV 6 times right after its start" in launch.shown
+        assert "ended 6 times right after its start, with SIGSEGV" in launch.shown
 
 
 @pytest.mark.end_to_end
@@ -177,7 +177,7 @@ def test_a_replica_group_has_the_same_crash_loop_limit(tmp_path, monkeypatch):
     with launched(tmp_path, WAITING, "--replica-groups=1") as launch:
         assert launch.wait() == 1, launch.shown
         assert launch.gone_after(0)
-        assert "group 0 ended with SIGSEGV 6 times right after its start" in launch.shown
+        assert "group 0 ended 6 times right after its start, with SIGSEGV" in launch.shown
 
 
 @pytest.mark.end_to_end

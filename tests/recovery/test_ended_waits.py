@@ -125,6 +125,22 @@ def test_user_stall_s_bounds_it(kind):
     assert "(detection.user_stall_s)" in job.restarts_between(13, 15, kind(job, step=30)).text
 
 
+def test_a_loaders_usual_wait_is_not_reported_again():
+    job = job_that_has_learned(loader)
+    job.restart(EarlierHangs())
+    job.go_on()
+    job.wait_and_go_on(11, loader(job, step=30))
+    assert job.verdicts == []
+    job.stall(18, *loader(job, step=40))
+    assert [found.failures for found in job.verdicts] == [()]
+
+    world = World(ranks=1, config=DetectionConfig(**SHORT))
+    world.watchdog.ended_waits.merge(job.known[0])
+    world.set(0, loading=True)
+    assert world.run(11) == []
+    assert [verdict.action for verdict in world.run(7)] == ["warn"]
+
+
 def test_a_new_coordinator_learns_it_from_the_agents():
     job = job_that_has_learned(loader)
     job.new_coordinator(DetectionConfig(**SHORT))

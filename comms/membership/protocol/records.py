@@ -248,7 +248,8 @@ def count_trouble(
 
 def describe_failures(hard: MembershipHard) -> str:
     """Describe the consecutive failures since the job last made progress."""
-    row, same = hard.failures_in_row, hard.same_in_row
+    row = hard.failures_in_row
+    same = min(hard.same_in_row, row)  # a spare's extra start is not counted in the row
     said = f"{row} failures in a row without getting any further"
     return said + f", {same} of them identical" * (same > 1) + hard.script.advice()
 

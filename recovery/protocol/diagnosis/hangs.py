@@ -448,6 +448,8 @@ class HangRules:
             if idle_s > timeout.seconds + _WATCHDOG_LEAD_S and not self._another_may_proceed(idle):
                 text += f" ({timeout.setting})"
                 return self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
+            if state.loading and self.ended_waits.is_usual(LOADING, idle_s):
+                continue
             text += f"; it is restarted at {timeout.seconds:g} s ({timeout.setting})"
             found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
             return replace(found, failures=())
