@@ -203,7 +203,7 @@ def test_what_can_not_start_ends_the_launch(tmp_path, module, name, after_s, set
         assert launch.wait(120) == 1, launch.shown
         assert launch.gone_after(0)
     assert launch.shown.count("libfoo.so is missing") == 3
-    assert f"the {name} ended with exit code 1 3 times" in launch.shown
+    assert f"the {name} ended 3 times right after its start, with exit code 1" in launch.shown
 
 
 @pytest.mark.end_to_end
