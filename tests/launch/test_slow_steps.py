@@ -62,8 +62,9 @@ class Rollouts(torch.utils.data.IterableDataset):
 data = torch.utils.data.DataLoader(Rollouts(), batch_size=None)
 session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=20)
 for step, batch in session.steps():
-    if rank == 1 and step == 17 and ftrain.attempt().number == 2:
-        ctypes.PyDLL(None).sleep(600)  # a hang of another kind
+    # A hang of another kind. It is a loop, because the request for its stack interrupts the sleep.
+    while rank == 1 and step == 17 and ftrain.attempt().number == 2:
+        ctypes.PyDLL(None).sleep(600)
     model(batch).backward()
     optimizer.step()
     optimizer.zero_grad()
