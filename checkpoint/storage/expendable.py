@@ -67,7 +67,8 @@ def mark_expendable(directory: Path, keys: Collection[VersionKey]) -> None:
     marked = marked_expendable(directory)
     for key in set(marked).difference(keys):
         marker_path(directory, key).unlink(missing_ok=True)
-    for key in set(keys).difference(marked):
+    # The oldest first, because a waiting writer deletes whichever it sees first.
+    for key in sorted(set(keys).difference(marked)):
         marker_path(directory, key).touch()
 
 

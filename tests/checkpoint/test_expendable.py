@@ -223,6 +223,13 @@ def test_a_save_waits_for_the_checkpoint_that_takes_its_room(tmp_path, monkeypat
     publishing.join()
 
 
+def test_the_oldest_checkpoint_is_marked_first(tmp_path, monkeypatch):
+    touched = []
+    monkeypatch.setattr(Path, "touch", lambda path: touched.append(path.stem))
+    expendable.mark_expendable(tmp_path, {(1, 30), (1, 10), (1, 20)})
+    assert touched == ["1-10", "1-20", "1-30"]
+
+
 def test_a_checkpoint_waits_for_the_marker_of_the_one_before(store, quota, monkeypatch):
     """Ranks without snapshots publish by themselves, and the coordinator sweeps a moment later."""
     monkeypatch.setattr(expendable, "_MARKING_S", 60.0)
