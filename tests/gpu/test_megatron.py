@@ -146,6 +146,8 @@ def experts(tmp_path_factory):
         os.kill(agent, signal.SIGKILL)
         until(first, lambda: len(first.events("formation")) == 3)
         waiting(first, 10, 0)
+        # A stop that comes before all nodes have reported their first step only ends the start.
+        until(first, lambda: first.events("phase")[-1]["data"]["phase"] == "running")
         first.popen.terminate()
         until(first, lambda: "stopping" in first.shown)
         (folder / "wait-10").unlink()
