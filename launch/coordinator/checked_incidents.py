@@ -51,8 +51,7 @@ class CheckedIncidents:
         logged: Collection[int],
     ) -> None:
         self._path, self._launch, self._files, self._publish = path, launch, files, publish
-        self._checks: dict[int, RestartCheck] = {}  # the newest of each node
-        self._replaced: dict[tuple[int, int], RestartCheck] = {}  # by epoch and node
+        self._checks: dict[int, dict[int, RestartCheck]] = {}  # the newest, by epoch and node
         self._waiting: _Waiting | None = None
         with suppress(OSError, *BAD_INPUT):
             stored = msgspec.json.decode(path.read_bytes(), type=_Waiting)
@@ -66,7 +65,7 @@ class CheckedIncidents:
         if not record.progress_known:
             why = "the script runs no ftrain.Session loop"
         earlier = None if why else self._earlier_result(record, len(nodes))
-        self._replaced.clear()
+        self._checks = {record.new_epoch: self._checks.get(record.new_epoch, {})}
         awaited = frozenset(() if why else nodes)
         self._waiting = _Waiting(self._launch, record, awaited, earlier=earlier)
         if self._is_complete():
@@ -86,10 +85,7 @@ class CheckedIncidents:
     def hear(self, report: NodeReport) -> None:
         """Take a node's report."""
         if report.check is not None:
-            before = self._checks.get(report.node)
-            if before is not None and before.epoch != report.check.epoch:
-                self._replaced[before.epoch, report.node] = before
-            self._checks[report.node] = report.check
+            self._checks.setdefault(report.check.epoch, {})[report.node] = report.check
             if self._waiting is not None and self._is_complete():
                 self.flush("")
 
@@ -107,9 +103,9 @@ class CheckedIncidents:
         if waiting.record is not None:
             check = combined(results)
             if waiting.earlier is not None:
-                check = combined(
-                    [replace(one, conclusive=True) for one in (check, waiting.earlier)]
-                )
+                # Both are conclusive, so that an exact one can't outweigh the other.
+                both = [replace(one, conclusive=True) for one in (check, waiting.earlier)]
+                check = combined(both)
             self._publish(replace(waiting.record, check=check))
         elif waiting.resume is not None and has_stepped:
             self._publish(replace(waiting.resume, check=combined(results)))
@@ -123,8 +119,7 @@ class CheckedIncidents:
         restored = record.restore.parent
         if restored is None or restored.epoch <= record.epoch:
             return None
-        known = self._replaced | {(one.epoch, node): one for node, one in self._checks.items()}
-        found = [one for (epoch, _), one in known.items() if epoch == restored.epoch]
+        found = list(self._checks.get(restored.epoch, {}).values())
         if len(found) < nodes:
             missing = CheckOutcome.UNCHECKED
             found.insert(0, RestartCheck(restored.epoch, missing, _INTERRUPTED, conclusive=True))
@@ -132,8 +127,8 @@ class CheckedIncidents:
 
     def _results(self) -> list[RestartCheck]:
         assert self._waiting is not None
-        found = (self._checks.get(node) for node in self._waiting.nodes)
-        return [one for one in found if one and one.epoch == self._waiting.epoch]
+        found = self._checks.get(self._waiting.epoch, {})
+        return [found[node] for node in self._waiting.nodes if node in found]
 
     def _is_complete(self) -> bool:
         assert self._waiting is not None

@@ -22,12 +22,12 @@ def weights_in(folder):
 
 
 @functools.cache
-def undisturbed_weights():
+def undisturbed_weights(script=JOB):
     """From plain PyTorch under torchrun."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     loopback = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([*torchrun, *loopback, JOB, "plain"], cwd=folder, check=True, timeout=120)
+        subprocess.run([*torchrun, *loopback, script, "plain"], cwd=folder, check=True, timeout=240)
         return weights_in(folder)
 
 

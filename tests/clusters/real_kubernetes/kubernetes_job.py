@@ -1,39 +1,22 @@
 """Runs pod_job.py from the manifests that ``ftrain init`` writes, as the guide describes it."""
 
-import functools
 import json
 import os
 import secrets
 import shutil
 import subprocess
-import sys
-import tempfile
 import time
 from datetime import datetime
 from pathlib import Path
 
 import yaml
+from cluster_run import undisturbed_weights, weights_in
 from kubernetes_files import IMAGE, USERS_ETCD
 from launch_checks import Expected, check_launch, rows
 from launching import FTRAIN, wait_for
 
 SCRIPT = Path(__file__).with_name("pod_job.py")
 WAIT_S = 400
-
-
-def weights_in(folder):
-    return [(Path(folder) / f"weights-{rank}").read_text() for rank in (0, 1)]
-
-
-@functools.cache
-def undisturbed_weights():
-    """From the plain loop under torchrun."""
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
-    loopback = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
-    with tempfile.TemporaryDirectory() as folder:
-        command = [*torchrun, *loopback, SCRIPT, "plain"]
-        subprocess.run(command, cwd=folder, check=True, timeout=WAIT_S)
-        return weights_in(folder)
 
 
 class Pod:
@@ -229,7 +212,7 @@ class Job:
         self.hurry()
         self.wait_for(lambda: self.outcome() == "Complete")
         self.say("the Job is complete")
-        assert weights_in(self.folder) == undisturbed_weights()
+        assert weights_in(self.folder) == undisturbed_weights(SCRIPT)
         check_launch(self.run_dir, "".join(pod.shown for pod in self.pods), Expected())
 
     # Events.
