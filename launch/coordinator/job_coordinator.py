@@ -228,7 +228,8 @@ class Coordinator:
         self._agents, self._connections = AgentChannels(), HostConnections(self._host_disconnected)
         self._inbox: list[NodeReport | NodeGone | StopRequest | Disconnected] = []
         self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
-        self._save_requested, self._publishing = False, asyncio.Lock()
+        self._requested_step: int | None = None  # of a checkpoint, for the next batch
+        self._publishing = asyncio.Lock()
         self._next_batch: asyncio.TimerHandle | None = None
         self._first_cause = FirstCause(self._machine, self._notifier)
         self._failed_starts = FailedStarts(config.launch.max_restarts)
@@ -470,9 +471,9 @@ class Coordinator:
                 running = [r for r in heard if r.state is NodeState.RUNNING and not r.failures]
                 self._input(self._machine.receive_all, running)
         self._input(self._machine.receive_all, messages)
-        if self._save_requested:
-            self._save_requested = False
-            self._input(lambda: self._machine.request_flush(kept=True))
+        if (step := self._requested_step) is not None:
+            self._requested_step = None
+            self._input(self._machine.request_step, step)
         formation, now_s = self._machine.hard.formation, time.monotonic()
         reports = self._machine.member_reports()
         for notice in self._parity_coverage.hear(reports, formation, now_s):
@@ -516,8 +517,11 @@ class Coordinator:
             return
         self._progress.begin()
         if self._rewinds.needs_checkpoint and self._takes_snapshots:
-            self._save_requested = True
-            self._schedule_batch()
+            self._request_checkpoint(0)
+
+    def _request_checkpoint(self, step: int) -> None:
+        self._requested_step = max(step, self._requested_step or 0)
+        self._schedule_batch()
 
     def _log_first_step(self) -> None:
         """The ranks may have begun, and even failed, while there was no coordinator."""
@@ -963,9 +967,8 @@ class Coordinator:
                     self._advise_interval()  # the cost was unknown when the launch began
             case SaveEvent(data=save) if save.epoch:
                 self._input(self._machine.keep_snapshot, VersionId(save.epoch, save.step - 1))
-            case SaveEvent() if self._takes_snapshots:  # else the ranks write it
-                self._save_requested = True
-                self._schedule_batch()
+            case SaveEvent(data=save) if self._takes_snapshots:  # else the ranks write it
+                self._request_checkpoint(save.step - 1)
 
     # ------------------------------------------------------------------ events
 

@@ -516,6 +516,21 @@ def test_a_users_wish_waits_for_what_is_being_written() -> None:
     assert job.directives[0].flush is None
 
 
+def test_a_request_that_arrives_before_the_report_of_its_step_gets_no_older_checkpoint() -> None:
+    job, epoch = running(flush_margin=2)
+    job.say(step_max=10)
+    job.machine.request_flush()
+    job.machine.request_step(16)
+    job.take()
+    written(job, epoch, VersionId(epoch, 12))
+    job.tick()
+    assert job.directives[0].flush == VersionId(epoch, 17)
+    job.fail(epoch)
+    again = job.run(step=8)
+    job.tick()
+    assert job.directives[0].flush == VersionId(again, 10)
+
+
 def test_what_is_written_for_a_wish_answers_all_that_came_before_it() -> None:
     job, epoch = running(flush_margin=2)
     job.say(step_max=10)

@@ -200,6 +200,7 @@ class Membership:
         self._awaited: _Awaited | None = None  # the nodes that the current phase waits for
         self._committed = saving.Committed()
         self._reached = 0  # highest boundary of any rank since the last formation
+        self._asked = 0  # the same for boundaries whose checkpoint the script has requested
         self._kept = 0  # ... of which a rank set out to keep the version
         self._short_at = -1  # the boundary after which the ranks save before their snapshots end
         self._checkpoint = CheckpointCommit(flush_ticks, flush_margin, self._emit)
@@ -329,7 +330,7 @@ class Membership:
         else:
             step = formation.restore.version.step if formation.restore.version else 0
             self._hard = saving.formed(self._hard, formation, self._reached, step)
-            self._reached = self._kept = step
+            self._reached = self._kept = self._asked = step
             self._in_place.formed()
             self._checkpoint.request.renew(VersionId(epoch, step))
             self._enter(Event.FORMED, f"generation {epoch}: {formation.restore.reason}")
@@ -404,12 +405,18 @@ class Membership:
     def request_flush(self, every: int = 0, *, kept: bool = False) -> None:
         """Ask for a durable version, or (``every`` > 0) one of the next boundary that it divides.
         Unless the wish is ``kept`` until then, it counts only if nothing is being written."""
+        at = VersionId(self._hard.epoch, max(self._reached, self._asked))
         if self._can_save(kept=kept):
-            self._checkpoint.begin(VersionId(self._hard.epoch, self._reached), requested=kept)
+            self._checkpoint.begin(at, requested=kept)
             self._aim_ahead(0 if every else self._checkpoint.margin, every)
             self._advance()
         elif kept:
-            self._checkpoint.request.waits = VersionId(self._hard.epoch, self._reached)
+            self._checkpoint.request.waits = at
+
+    def request_step(self, step: int) -> None:
+        """The script wants a checkpoint of ``step`` or later; no report may show that step yet."""
+        self._asked = max(self._asked, step)
+        self.request_flush(kept=True)
 
     def keep_snapshot(self, version: VersionId) -> None:
         """Checkpoint this very snapshot, which the ranks wait for before they replace it."""
@@ -1393,7 +1400,7 @@ class Membership:
         return self._final.writers or self.members
 
     def _aim_ahead(self, margin: int, every: int) -> None:
-        hard, at = self._hard, VersionId(self._hard.epoch, self._reached)
+        hard, at = self._hard, VersionId(self._hard.epoch, max(self._reached, self._asked - 1))
         ahead = due(at, self._committed.newest, hard.durable, margin, every)
         awaited = self._checkpoint.awaited
         self._aim_at(awaited or ahead, margin, 0 if awaited else every)
