@@ -197,10 +197,7 @@ class Coordinator:
         self._events = SummarizingLog(events_path, config.events.bytes_max, self._files)
         self._recovery = RecoveryStore(self._state)
         self._recovery.import_log(self._events.summary)  # before a write can drop old events
-        none_usable = partial(none_usable_text, self._checkpoint_store.directory)
-        self._policy = RestorePolicy(
-            config.recovery, none_usable, in_fleet=bool(config.fleet.coordinator)
-        )
+        self._policy = self._make_policy()
         self._machine = self._make_machine(self._load_state())
         formation = self._machine.hard.formation
         self._policy.bad_versions.trusted = formation is not None and formation.restore.trusted
@@ -265,6 +262,11 @@ class Coordinator:
         self._policy.bad_versions.withdraw(withdrawn := self._recovery.state.withdrawn)
         self._owner.begin(begun=hard is not None and hard.launch == self._launch)
         return begin_with(hard, self._launch, self._checkpoint_store, withdrawn)
+
+    def _make_policy(self) -> RestorePolicy:
+        config = self._job.config
+        none_usable = partial(none_usable_text, self._checkpoint_store.directory)
+        return RestorePolicy(config.recovery, none_usable, in_fleet=bool(config.fleet.coordinator))
 
     def _make_machine(self, hard: MembershipHard) -> Membership:
         job, config = self._job, self._job.config
