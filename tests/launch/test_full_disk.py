@@ -86,14 +86,12 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=20).
     optimizer.zero_grad()
     model(torch.ones(2, 1024)).square().mean().backward()
     optimizer.step()
-    if step % 6 == 2 and step > 6:
-        await_checkpoint(step - 2)
+    if step in (6, 12, 18):  # before a newer snapshot replaces this step's
+        await_checkpoint(step)
     if step == 14 and dist.get_rank() == 0:
         torch.save(torch.ones(2**20), "disk/own.pt")
         assert torch.load("disk/own.pt", weights_only=True).sum() == 2**20
         os.unlink("disk/own.pt")
-    if step == 19:
-        await_checkpoint(18)
 """
 
 

@@ -200,8 +200,8 @@ class Membership:
         self._awaited: _Awaited | None = None  # the nodes that the current phase waits for
         self._committed = saving.Committed()
         self._reached = 0  # highest boundary of any rank since the last formation
-        self._asked = 0  # the same for boundaries whose checkpoint the script has requested
         self._kept = 0  # ... of which a rank set out to keep the version
+        self._asked = 0  # ... of which the script has requested a checkpoint
         self._short_at = -1  # the boundary after which the ranks save before their snapshots end
         self._checkpoint = CheckpointCommit(flush_ticks, flush_margin, self._emit)
         self._checkpoint.full_copies = full_copies
@@ -414,7 +414,7 @@ class Membership:
             self._checkpoint.request.waits = at
 
     def request_step(self, step: int) -> None:
-        """The script wants a checkpoint of ``step`` or later; no report may show that step yet."""
+        """The script wants a checkpoint of ``step`` or later, perhaps before a report shows it."""
         self._asked = max(self._asked, step)
         self.request_flush(kept=True)
 
