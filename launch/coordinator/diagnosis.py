@@ -11,7 +11,6 @@ from pathlib import Path
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
     PROBE_BYTES,
-    KnownWaits,
     ProbeResult,
     RestartOrder,
     StackReply,
@@ -30,7 +29,6 @@ from ftrain.recovery.protocol.diagnosis.rules import (
     DiagnosisRules,
     Measured,
     Send,
-    ShareWaits,
     StallEnded,
     TimeSteps,
 )
@@ -103,8 +101,6 @@ class JobDiagnosis:
             elif isinstance(output, TimeSteps):
                 for node in output.nodes:
                     self._send(node, TimingOrder(self._rules.epoch))
-            elif isinstance(output, ShareWaits):
-                self._send(output.node, KnownWaits(self._rules.epoch, output.ended_waits))
             elif isinstance(output, StallEnded):
                 self._tell(Notice("info", output.text, {}))
             elif isinstance(output, Measured):

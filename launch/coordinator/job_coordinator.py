@@ -519,9 +519,10 @@ class Coordinator:
             return
         self._progress.begin()
         if self._rewinds.needs_checkpoint and self._takes_snapshots:
-            self._request_checkpoint(0)
+            self._queue_save()
 
-    def _request_checkpoint(self, step: int) -> None:
+    def _queue_save(self, step: int = 0) -> None:
+        """Have the next batch request one checkpoint, of ``step`` or later, for all who ask."""
         self._requested_step = max(step, self._requested_step or 0)
         self._schedule_batch()
 
@@ -970,7 +971,7 @@ class Coordinator:
             case SaveEvent(data=save) if save.epoch:
                 self._input(self._machine.keep_snapshot, VersionId(save.epoch, save.step - 1))
             case SaveEvent(data=save) if self._takes_snapshots:  # else the ranks write it
-                self._request_checkpoint(save.step - 1)
+                self._queue_save(save.step - 1)  # the event counts steps from 1
 
     # ------------------------------------------------------------------ events
 

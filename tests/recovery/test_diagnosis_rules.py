@@ -11,6 +11,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     CUT,
     GroupProgress,
     PendingCollective,
+    ProbeOrder,
     ProbeResult,
     QuietRank,
     ReplicaDigest,
@@ -55,7 +56,7 @@ class Job:
             elif isinstance(output, TimeSteps):
                 assert sorted(output.nodes) == list(range(self.ranks))
                 self.orders.append(self.step)
-            elif isinstance(output, Send):
+            elif isinstance(output, Send) and isinstance(output.message, ProbeOrder):
                 self.probes += 1
                 node, order = output.node, output.message
                 found = tuple((p, self.delays.get((node, p), 0.004)) for p, _ in order.peers)

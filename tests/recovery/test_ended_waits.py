@@ -12,7 +12,7 @@ from ftrain.comms.protocol.diagnosis_messages import KnownWaits
 from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Where
 from ftrain.configs.schema import DetectionConfig
-from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, ShareWaits, StallEnded
+from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Send, StallEnded
 
 
 class RecoveringJob(GpuJob):
@@ -32,8 +32,9 @@ class RecoveringJob(GpuJob):
             for output in outputs:
                 if isinstance(output, StallEnded):
                     self.endings.append(output.text)
-                elif isinstance(output, ShareWaits):
-                    order = wire.decode(wire.encode(KnownWaits(self.epoch, output.ended_waits)))
+                elif isinstance(output, Send) and isinstance(output.message, KnownWaits):
+                    order = wire.decode(wire.encode(output.message))
+                    assert order.epoch == self.epoch
                     self.known[output.node] = order.ended_waits
             return outputs
 

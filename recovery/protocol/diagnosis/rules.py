@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from ftrain.comms.protocol.diagnosis_messages import (
+    KnownWaits,
     ProbeOrder,
     ProbeResult,
     QuietRank,
@@ -55,7 +56,7 @@ class Send:
     """A message for the agent of ``node``."""
 
     node: int
-    message: ProbeOrder
+    message: ProbeOrder | KnownWaits
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,21 +74,13 @@ class TimeSteps:
 
 
 @dataclass(frozen=True, slots=True)
-class ShareWaits:
-    """The agent of ``node`` lacks some of the waits that have ended by themselves."""
-
-    node: int
-    ended_waits: tuple[tuple[str, float], ...]
-
-
-@dataclass(frozen=True, slots=True)
 class StallEnded:
     """A collective that was reported as stalled has completed."""
 
     text: str
 
 
-Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps | ShareWaits | StallEnded
+Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps | StallEnded
 
 
 class DiagnosisRules:
@@ -216,7 +209,7 @@ class _Generation:
         for rank in ranks:
             self._ended_waits.progressed(rank, report.steps_done)
         if (known := self._ended_waits.known) != report.ended_waits:
-            yield ShareWaits(report.node, known)
+            yield Send(report.node, KnownWaits(self.epoch, known))
         if self._stall is not None:
             found, state = self._stall
             if state.rank in ranks and report.steps_done > state.steps_done:
