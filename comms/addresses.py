@@ -13,6 +13,7 @@ _SIOCGIFADDR = 0x8915
 # All hosts or ranks of a job connect at once.  The kernel lowers this to net.core.somaxconn;
 # socket.SOMAXCONN is only 128 in conda's Python.
 _BACKLOG = 65535
+WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # and where the host itself reaches them
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -28,6 +29,13 @@ def parse_address(address: str) -> tuple[str, int]:
 def format_address(host: str, port: int) -> str:
     """Format an address as ``host:port``."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def split_host(host: str) -> tuple[str, int]:
+    """The name and the port in ``name`` or ``name:port``; 0 if it has none.  Raises UsageError."""
+    if host.count(":") == 1 or "]:" in host:
+        return parse_address(host)
+    return host.removeprefix("[").removesuffix("]"), 0
 
 
 def is_loopback(host: str) -> bool:
@@ -112,13 +120,18 @@ def check_bind(host: str, secret_given: bool) -> None:
         )
 
 
-def listen_tcp(address: str) -> socket.socket:
-    """A listening socket; port 0 picks a free one. Raises :class:`UsageError` when it can't be."""
+def listen_tcp(address: str, *, shared: bool = False) -> socket.socket:
+    """A listening socket; port 0 picks a free one. Raises :class:`UsageError` when it can't be.
+
+    This user's other ``shared`` sockets may have the same address.  Each gets some connections.
+    """
     host, port = parse_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if shared:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         # Accepted sockets inherit both buffer sizes and this option.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         listener.bind((host, port))
@@ -139,6 +152,8 @@ def bound_address(listener: socket.socket) -> str:
 
 def tune(sock: socket.socket) -> None:
     """Disable Nagle's delay, and detect a powered-off peer (no FIN) after about ten seconds."""
+    if sock.family == socket.AF_UNIX:
+        return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 4)

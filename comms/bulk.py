@@ -57,6 +57,8 @@ def _is_short(sock: socket.socket) -> bool:
 
 def round_trip_s(sock: socket.socket) -> float | None:
     """The shortest round trip that the kernel has seen on a TCP connection; None if unknown."""
+    if sock.family == socket.AF_UNIX:
+        return None
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_AT + 4)
     if len(info) < _MIN_RTT_AT + 4:
         return None

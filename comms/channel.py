@@ -60,6 +60,9 @@ from ftrain.comms.protocol.handshake import (
     Identity,
     ServerHandshake,
 )
+from ftrain.comms.transport.shared_port import take_passed
+from ftrain.comms.transport.strangers import Strangers, source_of
+from ftrain.comms.transport.tls import TlsHandshake
 
 __all__ = [
     "BlockingChannel",
@@ -73,7 +76,8 @@ __all__ = [
 ]
 
 HANDSHAKE_S = 2.0  # what an unauthenticated peer may take in all
-HANDSHAKES_MAX = 128  # at a time; the oldest is dropped for a newer one
+TLS_HANDSHAKE_S = 3.0  # the same with TLS, which takes another round trip
+HANDSHAKES_MAX = 128  # at a time; one is dropped for a newer one
 QUEUED_BYTES_HIGH = 256 * 1024  # `send` waits above this
 QUEUED_BYTES_MAX = 16 * 1024 * 1024  # `post` gives the peer up above this
 BACKLOG_MAX = 1024  # messages that may arrive between the frames of one bulk transfer
@@ -440,9 +444,13 @@ class Server:
         identity: Identity,
         secret: bytes,
         handler: Callable[[Channel], Awaitable[None]],
+        *,
+        encrypt: bool = False,
     ) -> None:
         """Take over a listening socket; :func:`serve` is the usual way."""
-        self.address = bound_address(listener)
+        self._shares_port = listener.family == socket.AF_UNIX
+        self.address = "" if self._shares_port else bound_address(listener)
+        self._encrypt = encrypt
         self.refused = 0  # connections that did not authenticate themselves
         self.expected_peers = 0  # that may connect at once, in addition to HANDSHAKES_MAX
         self._listener = listener
@@ -451,7 +459,7 @@ class Server:
         self._handler = handler
         self._loop = asyncio.get_running_loop()
         self._tasks: dict[asyncio.Task[None], socket.socket] = {}
-        self._strangers: dict[asyncio.Task[None], None] = {}  # still in the handshake, by age
+        self._strangers: Strangers[asyncio.Task[None]] = Strangers()
         listener.setblocking(False)
         self._loop.add_reader(listener, self._accept)
 
@@ -482,15 +490,16 @@ class Server:
             self._loop.call_later(_ACCEPT_PAUSE_S, self._resume)
             return
         sock.setblocking(False)
-        while len(self._strangers) >= HANDSHAKES_MAX + self.expected_peers:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
-            oldest.cancel()
-            self.refused += 1
         task = self._loop.create_task(self._serve(sock))
         self._tasks[task] = sock
-        self._strangers[task] = None
+        self._count_stranger(task)
         task.add_done_callback(self._ended)
+
+    def _count_stranger(self, task: asyncio.Task[None]) -> None:
+        limit = HANDSHAKES_MAX + self.expected_peers
+        for dropped in self._strangers.add(task, source_of(self._tasks[task]), limit):
+            dropped.cancel()
+            self.refused += 1
 
     def _resume(self) -> None:
         if self._listener.fileno() >= 0:
@@ -500,16 +509,24 @@ class Server:
         task = asyncio.current_task()
         assert task is not None
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(TLS_HANDSHAKE_S if self._encrypt else HANDSHAKE_S):
+                if self._shares_port:
+                    with sock as local:
+                        await _wait_readable(local)
+                        sock = take_passed(local)
+                    sock.setblocking(False)
+                    self._tasks[task] = sock
+                    self._count_stranger(task)
                 nonce = secrets.token_bytes(NONCE_BYTES)
                 handshake = ServerHandshake(self._identity, self._secret, nonce)
-                agreement = await _shake_hands(sock, handshake)
+                sock, agreement = await _authenticate(sock, handshake, self._encrypt)
+            self._tasks[task] = sock
             tune(sock)
         except (FtrainError, OSError):  # TimeoutError is an OSError
             self.refused += 1
             return
         finally:
-            self._strangers.pop(task, None)
+            self._strangers.discard(task)
         async with Channel(sock, agreement) as channel:
             try:
                 await self._handler(channel)
@@ -518,7 +535,7 @@ class Server:
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task).close()  # also when the task was cancelled before its first line
-        self._strangers.pop(task, None)
+        self._strangers.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler(
                 {"message": "a connection handler failed", "exception": error, "task": task}
@@ -530,18 +547,26 @@ async def serve(
     identity: Identity,
     secret: bytes,
     handler: Callable[[Channel], Awaitable[None]],
+    *,
+    encrypt: bool = False,
 ) -> Server:
     """Serve on a listening socket (now the server's), or on ``host:port`` (0: any free port).
 
+    A unix socket gets its connections from a :class:`SharedPort`.  ``encrypt``: only with TLS.
     Raises :class:`UsageError` when the address can't be listened on.
     """
     if isinstance(listener, str):
         listener = listen_tcp(listener)
-    return Server(listener, identity, secret, handler)
+    return Server(listener, identity, secret, handler, encrypt=encrypt)
 
 
 async def connect(
-    address: str, identity: Identity, secret: bytes, *, timeout_s: float = 5.0
+    address: str,
+    identity: Identity,
+    secret: bytes,
+    *,
+    timeout_s: float = 5.0,
+    encrypt: bool = False,
 ) -> Channel:
     """Connect to ``host:port`` and authenticate, both within ``timeout_s``.
 
@@ -559,7 +584,7 @@ async def connect(
             sock.setblocking(False)
             await loop.sock_connect(sock, target)
             tune(sock)
-            agreement = await _shake_hands(sock, handshake)
+            sock, agreement = await _authenticate(sock, handshake, encrypt)
             channel, sock = Channel(sock, agreement), None
             return channel
     except (OSError, ProtocolError) as error:
@@ -579,7 +604,28 @@ async def _resolve(host: str, port: int) -> tuple[int, Any]:
     return found[0][0], found[0][4]
 
 
-async def _shake_hands(sock: socket.socket, handshake: Handshake) -> Agreement:
+async def _wait_readable(sock: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(sock, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock)
+
+
+async def _authenticate(
+    sock: socket.socket, handshake: Handshake, encrypt: bool
+) -> tuple[socket.socket, Agreement]:
+    """Run a handshake, with or without TLS; returns the socket to use from now on."""
+    if not encrypt:
+        return sock, await _shake_hands(sock, handshake)
+    encrypted = TlsHandshake(handshake)
+    agreement = await _shake_hands(sock, encrypted)
+    return encrypted.wrap(sock), agreement
+
+
+async def _shake_hands(sock: socket.socket, handshake: Handshake | TlsHandshake) -> Agreement:
     loop = asyncio.get_running_loop()
     answer = handshake.start()
     while True:

@@ -31,6 +31,7 @@ from ftrain.comms.protocol.handshake import (
     Handshake,
     Identity,
 )
+from ftrain.comms.transport.tls import TlsHandshake, is_buffered
 
 
 class BlockingChannel:
@@ -120,7 +121,7 @@ class BlockingChannel:
         """Whether something has arrived, or the connection has ended."""
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
-        return bool(poll.poll(0))
+        return is_buffered(self._socket) or bool(poll.poll(0))
 
     def interrupt(self) -> None:
         """End the connection under another thread's call, which raises :class:`PeerLostError`."""
@@ -217,7 +218,20 @@ def unreachable(address: str, error: OSError | ProtocolError, timeout_s: float) 
     return PeerLostError(f"{address}: can't connect: {why}")
 
 
-def shake_hands(sock: socket.socket, handshake: Handshake, deadline_s: float) -> Agreement:
+def authenticate(
+    sock: socket.socket, handshake: Handshake, deadline_s: float, *, encrypt: bool
+) -> tuple[socket.socket, Agreement]:
+    """:func:`shake_hands`, with or without TLS; returns the socket to use from now on."""
+    if not encrypt:
+        return sock, shake_hands(sock, handshake, deadline_s)
+    encrypted = TlsHandshake(handshake)
+    agreement = shake_hands(sock, encrypted, deadline_s)
+    return encrypted.wrap(sock), agreement
+
+
+def shake_hands(
+    sock: socket.socket, handshake: Handshake | TlsHandshake, deadline_s: float
+) -> Agreement:
     """Run either side of the handshake on ``sock``; raises its errors, and OSError."""
     sock.sendall(handshake.start())
     while True:

@@ -307,8 +307,9 @@ class FleetConfig:
     directory: str = ""  # of the launch that started this group, which sets it
     run_id: str = ""  # of the fleet; default: the script's name
     bind: str = "127.0.0.1"  # where its coordinator and ranks listen
-    host: str = ""  # address under which others reach these; "": as bind
-    port: int = 0  # of the coordinator; 0: any
+    host: str = ""  # where others reach these, with ":port" behind a port mapping; "": as bind
+    port: int = 0  # the one port of this host, for all of these; 0: any free ports
+    encrypt: bool = True  # TLS between hosts; equal on all of them
     ways: tuple[str, ...] = ()  # addresses of this host's other interfaces, used beside `host`
     connections: int = 1  # to the next group's rank on another host; 8 across a wide-area network
     congestion: str = ""  # control of these: cubic, bbr, ...; "": the system's

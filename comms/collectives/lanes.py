@@ -98,6 +98,11 @@ class InLane(Protocol):
         """A descriptor that is readable when a frame arrives or the link ends."""
         ...
 
+    @property
+    def buffered(self) -> bool:
+        """Whether a frame has begun to arrive although :meth:`fileno` may not be readable."""
+        ...
+
     def attend(self, out: OutLane) -> None:
         """Keep sending the backlog of ``out`` while this lane waits for data."""
 
@@ -124,6 +129,8 @@ class InLane(Protocol):
 
 class BorrowedIn(ABC):
     """Base class of incoming lanes that hold chunks in their own memory."""
+
+    buffered = False
 
     @abstractmethod
     def borrow(self) -> memoryview:

@@ -34,7 +34,8 @@ def send_probe(sock: socket.socket, nbytes: int, seconds: float) -> tuple[int, f
         else:
             time.sleep(_LOOK_S)  # nothing tells when bytes have arrived
         queued = struct.unpack("=i", fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))[0]
-        seen.append((sent - queued, time.monotonic()))
+        # With TLS the queue also holds record headers, and parts of what is not counted as sent.
+        seen.append((max(seen[-1][0], sent - queued), time.monotonic()))
     arrived, ended_s = seen[-1]
     half, since_s = next(one for one in reversed(seen) if one[0] <= arrived // 2)
     return arrived - half, ended_s - since_s

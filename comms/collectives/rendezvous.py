@@ -1,6 +1,6 @@
 """Where the ranks of a ring meet: each connects to its right neighbour and is found by its left.
 
-Neighbours on one host share memory, others talk over TCP.  Every connection begins with the
+Neighbours on one host share memory, others talk over TCP and TLS.  Every connection begins with the
 challenge of :mod:`ftrain.comms.protocol.handshake`; what does not pass it is closed.
 """
 
@@ -8,21 +8,19 @@ from __future__ import annotations
 
 import fcntl
 import os
-import secrets
 import select
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
 
-from ftrain.comms.addresses import format_address, listen_tcp, parse_address, set_congestion, tune
+from ftrain.comms.addresses import WILDCARDS, set_congestion
 from ftrain.comms.bulk import round_trip_s, send_unpaced
-from ftrain.comms.channel_blocking import shake_hands
 from ftrain.comms.collectives.lanes import InLane, OutLane, garbled
 from ftrain.comms.collectives.probe import send_probe, take_probe
 from ftrain.comms.collectives.ring import Ring
@@ -30,9 +28,11 @@ from ftrain.comms.collectives.shared_lane import SharedIn, SharedOut
 from ftrain.comms.collectives.stream_lane import StreamIn, StreamOut
 from ftrain.comms.collectives.striped_lane import StripedIn, StripedOut
 from ftrain.comms.errors import (
+    AuthenticationError,
     FtrainError,
     MemoryShortError,
     PeerLostError,
+    ProtocolError,
     RemoteProtocolError,
     UsageError,
 )
@@ -44,13 +44,7 @@ from ftrain.comms.protocol.chunk_frames import (
     HeadReceiver,
     HeadSender,
 )
-from ftrain.comms.protocol.handshake import (
-    NONCE_BYTES,
-    Agreement,
-    ClientHandshake,
-    Identity,
-    ServerHandshake,
-)
+from ftrain.comms.protocol.handshake import Agreement, Identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
 from ftrain.comms.syscalls import (
@@ -61,13 +55,12 @@ from ftrain.comms.syscalls import (
     F_SEAL_SHRINK,
     memfd_create,
 )
+from ftrain.comms.transport.access import Access
+from ftrain.comms.transport.listener import GREETING_S, Connection, Listener
+from ftrain.comms.transport.shared_port import split_route
 
-_GREETING_S = 2.0  # for a stranger
-_STRANGERS_MAX = 64  # of each listener; the oldest is dropped for a newer one
-_ARRIVED_MAX = 256  # lanes that nobody has asked for yet; the same for them
+_ARRIVED_MAX = 256  # lanes that nobody has asked for yet; the oldest is dropped for a newer one
 _ARRIVED_FEW = 16  # more than a change needs: then those that have hung up are dropped
-_BACKLOG = 256
-_PAUSE_S = 0.02
 _CONNECTIONS_MAX = 64
 _PROBE_BYTES_MAX, _PROBE_S_MAX = 64 * 1024 * 1024, 5.0
 _OTHERS_S = 0.5  # for a link's other connections, once one is there
@@ -121,8 +114,7 @@ class RingRendezvous:
     """Connects one rank to its neighbours, for one ring after another.
 
     Args:
-        bind: the host to listen on, at any free port.
-        host: the name at which others reach this rank; by default ``bind``.
+        bind, host, port, encrypt: see :class:`Access`.
         state: see :class:`Place`.
         ways: addresses of this host's other interfaces, on which it listens too.
     """
@@ -135,31 +127,27 @@ class RingRendezvous:
         host: str = "",
         state: str = "",
         ways: Sequence[str] = (),
+        *,
+        port: int = 0,
+        encrypt: bool = True,
     ) -> None:
-        if bind in ("0.0.0.0", "::") and not host:
+        if bind in WILDCARDS and not host:
             raise UsageError(f"listening on {bind} needs a host name for others to connect to")
-        self._identity = identity
-        self._secret = secret
-        self._listeners = [listen_tcp(format_address(one, 0)) for one in (bind, *ways)]
-        name = f"ftrain-{os.getpid()}-{secrets.token_hex(8)}"
-        self._unix = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._unix.bind("\0" + name)
-        self._unix.listen(_BACKLOG)
-        hosts = zip((host or bind, *ways), self._listeners, strict=True)
-        address, *others = (format_address(one, at.getsockname()[1]) for one, at in hosts)
-        self.place = Place(
-            identity.node, identity.incarnation, address, _host(), name, state, tuple(others)
-        )
+        self._access = Access(identity, secret, bind, host, port, encrypt)
         self._changed = threading.Condition()
         self._arrived: dict[tuple[int, int, int, int], _Arrival] = {}  # oldest first
         self._epoch = 0  # newest ring: what comes for older ones is closed
         self._closed = False
-        self._threads = [
-            threading.Thread(target=self._accept, args=(one,), name="ftrain-meet", daemon=True)
-            for one in (*self._listeners, self._unix)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._listener = Listener(self._access, self._greet, ways)
+        self.place = Place(
+            identity.node,
+            identity.incarnation,
+            self._listener.address,
+            host_id(),
+            self._listener.local_name,
+            state,
+            tuple(self._listener.other_addresses),
+        )
 
     def join(
         self,
@@ -212,7 +200,7 @@ class RingRendezvous:
         (half the shortest round trip).  Raises PeerLostError if it is unreachable."""
         nbytes, seconds = min(nbytes, _PROBE_BYTES_MAX), min(seconds, _PROBE_S_MAX)
         sock, agreement = self._connect(
-            target, target.address, RingSettings(), time.monotonic() + _GREETING_S
+            target, target.address, RingSettings(), time.monotonic() + GREETING_S
         )
         with sock, _reaching(target):
             sock.sendall(HeadSender(agreement.send_key).seal(Head(FrameKind.PROBE, value=nbytes)))
@@ -226,13 +214,7 @@ class RingRendezvous:
                 arrival.close()
             self._arrived.clear()
             self._changed.notify_all()
-        for listener in (*self._listeners, self._unix):
-            with suppress(OSError):
-                listener.shutdown(socket.SHUT_RDWR)
-        for thread in self._threads:
-            thread.join()
-        for listener in (*self._listeners, self._unix):
-            listener.close()
+        self._listener.close()
 
     # ------------------------------------------------------------ the right neighbour
 
@@ -303,10 +285,8 @@ class RingRendezvous:
     ) -> tuple[socket.socket, Agreement]:
         """Open an authenticated connection."""
         with ExitStack() as undo, _reaching(right):
-            sock = undo.enter_context(_connect(right, where, deadline_s))
-            nonce = secrets.token_bytes(NONCE_BYTES)
-            handshake = ClientHandshake(self._identity, self._secret, nonce)
-            agreement = shake_hands(sock, handshake, deadline_s)
+            sock, agreement = self._open(right, where, deadline_s)
+            undo.enter_context(sock)
             _expect(agreement.peer, right)
             sock.setblocking(True)
             if sock.family != socket.AF_UNIX:
@@ -317,6 +297,21 @@ class RingRendezvous:
                     set_congestion(sock, settings.congestion)
             undo.pop_all()
             return sock, agreement
+
+    def _open(self, right: Place, where: str, deadline_s: float) -> tuple[socket.socket, Agreement]:
+        """Connect to ``where``: an address, or the name of an abstract unix socket."""
+        try:
+            if where.startswith("\0"):
+                return self._access.open_local(where[1:], deadline_s)
+            return self._access.open(where, deadline_s)
+        except AuthenticationError:
+            raise
+        # A shared port accepts for a rank that is gone, so a failed handshake counts as well.
+        except (OSError, UnicodeError, UsageError, ProtocolError) as error:
+            why = getattr(error, "strerror", None) or str(error)
+            why = "no answer in time" if isinstance(error, TimeoutError) else why
+            shown, _ = split_route(where.lstrip("\0"))
+            raise _unreached(right, f"can't connect to {shown}: {why}") from None
 
     # ------------------------------------------------------------ the left neighbour
 
@@ -364,27 +359,6 @@ class RingRendezvous:
                 self._changed.wait(left_s)
             return self._arrived.pop(key)
 
-    def _accept(self, listener: socket.socket) -> None:
-        strangers: dict[socket.socket, None] = {}
-        while not self._closed:
-            try:
-                sock, _ = listener.accept()
-            except OSError:
-                if not self._closed:  # no descriptors left: the kernel keeps it meanwhile
-                    time.sleep(_PAUSE_S)
-                continue
-            with self._changed:
-                if len(strangers) >= _STRANGERS_MAX:
-                    oldest = next(iter(strangers))
-                    del strangers[oldest]
-                    with suppress(OSError):
-                        oldest.shutdown(socket.SHUT_RDWR)
-                strangers[sock] = None
-            try:
-                threading.Thread(target=self._greet, args=(sock, strangers), daemon=True).start()
-            except RuntimeError:  # no thread to be had
-                sock.close()
-
     def _make_room(self, key: tuple[int, int, int, int]) -> None:
         """Make room for a lane, under the lock.  No peer gets over half, so none blocks others."""
         if before := self._arrived.pop(key, None):
@@ -396,70 +370,33 @@ class RingRendezvous:
         if len(own) >= _ARRIVED_MAX // 2 or len(self._arrived) >= _ARRIVED_MAX:
             self._arrived.pop((own or list(self._arrived))[0]).close()
 
-    def _greet(self, sock: socket.socket, strangers: dict[socket.socket, None]) -> None:
+    def _greet(self, connection: Connection, agreement: Agreement) -> None:
+        sock = connection.sock
         fds: list[int] = []
         try:
-            nonce = secrets.token_bytes(NONCE_BYTES)
-            deadline_s = time.monotonic() + _GREETING_S
-            handshake = ServerHandshake(self._identity, self._secret, nonce)
-            agreement = shake_hands(sock, handshake, deadline_s)
-            header = _receive_header(sock, fds, deadline_s)
+            header = _receive_header(sock, fds, time.monotonic() + GREETING_S)
             sock.setblocking(True)
-            if sock.family != socket.AF_UNIX:
-                tune(sock)
             head = HeadReceiver(agreement.receive_key).open(header)
             if head.word is FrameKind.PROBE:
-                with sock:
-                    take_probe(sock, min(head.value, _PROBE_BYTES_MAX), _PROBE_S_MAX)
+                take_probe(sock, min(head.value, _PROBE_BYTES_MAX), _PROBE_S_MAX)
                 return
             shared = head.phase == _SHARED
             if head.word is not FrameKind.JOIN or len(fds) != shared or not _sealed(fds):
                 raise RemoteProtocolError("a connection must begin with JOIN")
             peer = agreement.peer
             with self._changed:
-                strangers.pop(sock, None)
                 if self._closed or head.op.number < self._epoch:
                     raise RemoteProtocolError("it is of no ring here")
                 lanes = head.value if head.phase == _STRIPED else 0
                 key = (head.op.number, head.number, peer.node, peer.incarnation)
                 self._make_room(key)
                 fd = fds.pop() if shared else -1
+                connection.keep()
                 self._arrived[key] = _Arrival(agreement, sock, fd, lanes)
                 self._changed.notify_all()
-        except (FtrainError, OSError):
-            sock.close()
         finally:
-            with self._changed:
-                strangers.pop(sock, None)
             for fd in fds:
                 os.close(fd)
-
-
-def _connect(right: Place, where: str, deadline_s: float) -> socket.socket:
-    """Connect to ``where``: host:port, or the name of an abstract unix socket."""
-    try:
-        left_s = max(0.001, deadline_s - time.monotonic())
-        if not where.startswith("\0"):
-            sock = socket.create_connection(parse_address(where), left_s)
-            tune(sock)
-            return sock
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            sock.settimeout(left_s)
-            while True:
-                try:
-                    sock.connect(where)
-                    return sock
-                except BlockingIOError:  # a unix socket does not wait while many others connect
-                    if time.monotonic() >= deadline_s:
-                        raise
-                    time.sleep(_PAUSE_S)
-        except BaseException:  # whatever it is, the socket is nobody's
-            sock.close()
-            raise
-    except (OSError, UnicodeError, UsageError) as error:  # or its address is none
-        why = getattr(error, "strerror", str(error)) or "no answer in time"
-        raise _unreached(right, f"can't connect to {where.lstrip(chr(0))}: {why}") from None
 
 
 def _close_late(late: Future[tuple[socket.socket, Agreement]]) -> None:
@@ -519,16 +456,19 @@ def _receive_header(sock: socket.socket, fds: list[int], deadline_s: float) -> b
     data = b""
     while len(data) < HEADER_BYTES:
         sock.settimeout(max(0.001, deadline_s - time.monotonic()))
-        flags = socket.MSG_CMSG_CLOEXEC
-        part, found, _, _ = socket.recv_fds(sock, HEADER_BYTES - len(data), 2, flags)
-        fds.extend(found)
+        if sock.family == socket.AF_UNIX:
+            flags = socket.MSG_CMSG_CLOEXEC
+            part, found, _, _ = socket.recv_fds(sock, HEADER_BYTES - len(data), 2, flags)
+            fds.extend(found)
+        else:
+            part = sock.recv(HEADER_BYTES - len(data))
         if not part:
             raise PeerLostError("it closed the connection")
         data += part
     return data
 
 
-def _host() -> str:
+def host_id() -> str:
     """An ID that is equal for processes that see each other's abstract sockets."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot}-{os.stat('/proc/thread-self/ns/net').st_ino}"

@@ -317,7 +317,11 @@ class Ring:
                 if wanted != watched:
                     poll.register(out, wanted)
                     watched = wanted
-            for fd, event in poll.poll():
+            if lane_in is not None and not self._left_over and lane_in.buffered:
+                events = list({**dict(poll.poll(0)), from_left: select.POLLIN}.items())
+            else:
+                events = poll.poll()
+            for fd, event in events:
                 if fd == self._wake:
                     with suppress(BlockingIOError):
                         os.eventfd_read(self._wake)

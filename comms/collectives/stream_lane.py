@@ -24,6 +24,7 @@ from ftrain.comms.protocol.chunk_frames import (
     HeadSender,
 )
 from ftrain.comms.protocol.handshake import Identity
+from ftrain.comms.transport.tls import is_buffered
 
 _LEAVE_S = 1.0
 
@@ -156,6 +157,11 @@ class StreamIn:
     def traffic(self) -> int:
         """See :class:`~ftrain.comms.collectives.lanes.InLane`."""
         return tcp_bytes(self._socket, received=True)
+
+    @property
+    def buffered(self) -> bool:
+        """See :class:`~ftrain.comms.collectives.lanes.InLane`."""
+        return is_buffered(self._socket)
 
     def attend(self, out: OutLane) -> None:
         """See :class:`~ftrain.comms.collectives.lanes.InLane`."""

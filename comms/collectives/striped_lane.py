@@ -36,6 +36,7 @@ from ftrain.comms.protocol.piece_frames import (
     PieceSender,
 )
 from ftrain.comms.traffic.protocol.striping import Striping
+from ftrain.comms.transport.tls import is_buffered
 
 _CONTROL_FIRST, _CHUNK, _CONTROL_LAST = range(3)
 _LEAVE_S = 1.0
@@ -430,7 +431,8 @@ class StripedIn(BorrowedIn):
         sources = {source.sock.fileno(): source for source in self._sources if not source.waits}
         for fd in sources:
             poll.register(fd, select.POLLIN)
-        found = [fd for fd, _ in poll.poll()]
+        found = {fd for fd, source in sources.items() if is_buffered(source.sock)}
+        found.update(fd for fd, _ in poll.poll(0 if found else None))
         if self._wake in found:
             found.remove(self._wake)
             with suppress(BlockingIOError):

@@ -1,28 +1,10 @@
-"""What a peer needs to talk to another one directly."""
+"""What a fleet's peers know each other by."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from ftrain.comms.transport.access import Access
 
-from ftrain.comms.addresses import format_address
-from ftrain.comms.protocol.handshake import Identity
-
-
-@dataclass(frozen=True, slots=True)
-class Access:
-    """A peer's credentials and addresses.
-
-    It listens on ``bind``, and others reach it at ``host`` (by default ``bind``).
-    """
-
-    identity: Identity
-    secret: bytes = field(repr=False)
-    bind: str = "127.0.0.1"
-    host: str = ""
-
-    def address(self, port: int) -> str:
-        """Where others reach a listener of this peer."""
-        return format_address(self.host or self.bind, port)
+__all__ = ["Access", "run_of"]
 
 
 def run_of(name: str, ranks: int) -> str:

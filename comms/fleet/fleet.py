@@ -87,6 +87,9 @@ class Fleet:
         incarnation: higher at each start of the member, and equal on all its ranks.
         bind: the address on which to listen for other peers.
         host: the address at which other peers reach this one; by default that of ``bind``.
+            Behind a port mapping it is ``name:port``.
+        port: a port that this host's peers share, which a ``SharedPort`` owns; 0: any free ports.
+        encrypt: use TLS between hosts. It must be equal on all peers and the coordinator.
         state: the address at which this peer serves its state to joining members.
         rank, ranks: within the member. Several ranks have to call :meth:`meet`.
         ways: addresses of this host's other network interfaces.
@@ -106,6 +109,8 @@ class Fleet:
         *,
         bind: str = "127.0.0.1",
         host: str = "",
+        port: int = 0,
+        encrypt: bool = True,
         state: str = "",
         rank: int = 0,
         ranks: int = 1,
@@ -123,9 +128,11 @@ class Fleet:
         self._ending = ending
         self._traffic, self._on_traffic = TrafficTotals(), on_traffic
         identity = Identity(run_id, "rank", peer, incarnation)
-        self._rendezvous = RingRendezvous(identity, secret, bind, host, state, ways)
+        self._rendezvous = RingRendezvous(
+            identity, secret, bind, host, state, ways, port=port, encrypt=encrypt
+        )
         self.place = self._rendezvous.place
-        self.access = Access(identity, secret, bind, host)
+        self.access = Access(identity, secret, bind, host, port, encrypt)
         self._group_peers = GroupPeers(self.access, rank, ranks, self._end) if ranks > 1 else None
         self._one_halt = threading.Lock()
         self._lock = threading.RLock()  # of everything below
@@ -155,8 +162,7 @@ class Fleet:
         )
         self._link = FleetLink(
             machine,
-            identity,
-            secret,
+            self.access,
             find=coordinator if callable(coordinator) else finder(coordinator),
             perform=self._perform,
             on_tick=self._watch,

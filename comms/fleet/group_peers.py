@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ftrain.comms import wire
-from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking
+from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.peer_listener import PeerListener
@@ -60,9 +60,8 @@ class GroupPeers:
 
     def connect(self, addresses: Sequence[str]) -> None:
         """Connect, given all ranks' addresses in order; PeerLostError or AuthenticationError."""
-        identity, secret = self._access.identity, self._access.secret
         for peer in told_by(self._rank, self._ranks):
-            channel = connect_blocking(addresses[peer], identity, secret, timeout_s=_CONNECT_S)
+            channel = self._access.connect(addresses[peer], _CONNECT_S)
             channel.settimeout(_FOR_EVER_S)
             with self._lock:
                 self._channels.append(channel)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from ftrain.comms.channel import Channel, Identity, connect
+from ftrain.comms.channel import Channel, connect
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import (
     AuthenticationError,
@@ -20,9 +20,10 @@ from ftrain.comms.errors import (
 from ftrain.comms.fleet.protocol.messages import FleetDirective, MeasureLink
 from ftrain.comms.fleet.protocol.peer import FleetPeer
 from ftrain.comms.fleet.protocol.plausible import fault_of_directive
+from ftrain.comms.transport.access import Access
 
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.3
-_CONNECT_S = 2.0
+_CONNECT_S = 3.0  # for four round trips
 _LOOK_S = 0.2  # whether another one coordinates
 
 
@@ -56,8 +57,7 @@ class FleetLink:
     def __init__(
         self,
         machine: FleetPeer,
-        identity: Identity,
-        secret: bytes,
+        access: Access,
         *,
         find: Callable[[], Awaitable[str]],
         perform: Callable[[object], None],
@@ -69,7 +69,8 @@ class FleetLink:
         self.trouble = ""  # why there is no connection
         self.outage_reporter: OutageReporter | None = None
         self._connected_s = time.monotonic()  # when there last was one
-        self._identity, self._secret = identity, secret
+        self._access = access
+        self._was_admitted = False
         self._perform = perform
         self._find, self._on_tick, self._refused = find, on_tick, refused
         self._tick_s = tick_s
@@ -162,8 +163,11 @@ class FleetLink:
                 await self._talk_until_moved(await self._find())
                 pause_s = _RECONNECT_S_MIN
             except AuthenticationError as error:
-                self._refused(error)
-                return
+                if not self._was_admitted:
+                    self._refused(error)
+                    return
+                # Anyone on the path, or a new owner of the address, can send a refusal.
+                self.trouble = str(error)
             except FtrainError as error:  # it is being started again
                 self.trouble = str(error)
             finally:
@@ -186,7 +190,15 @@ class FleetLink:
             talk.result()
 
     async def _talk(self, address: str) -> None:
-        channel = await connect(address, self._identity, self._secret, timeout_s=_CONNECT_S)
+        access = self._access
+        channel = await connect(
+            access.from_inside(address),
+            access.identity,
+            access.secret,
+            timeout_s=_CONNECT_S,
+            encrypt=access.encrypt,
+        )
+        self._was_admitted = True
         async with channel:
             self._channel, self.trouble = channel, ""
             self.machine.connected()

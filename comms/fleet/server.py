@@ -32,6 +32,7 @@ from ftrain.comms.fleet.protocol.plausible import fault_of_counters, fault_of_st
 from ftrain.comms.fleet.protocol.topology import Better, Topology, better_order
 from ftrain.comms.membership.protocol.effects import Announce
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.transport.tls import server_context
 from ftrain.comms.wire import BAD_INPUT
 
 TICK_S = 0.05
@@ -69,6 +70,7 @@ class FleetServer:
         topology: has links measured, for a better order of the ring; None: nobody does.
         dark_s: after which the connection to a peer counts as ended whose host is silent, though
             its process would have more time.
+        encrypt: peers have to use TLS.
     """
 
     def __init__(
@@ -82,7 +84,9 @@ class FleetServer:
         assured_s: Callable[[], float] = lambda: math.inf,
         topology: Topology | None = None,
         dark_s: float = 2.0,
+        encrypt: bool = True,
     ) -> None:
+        self._encrypt = encrypt
         self._dark_s = dark_s
         self._machine = machine
         self._identity = Identity(run_id, "fleet", -1, 0)
@@ -100,7 +104,11 @@ class FleetServer:
         self, listener: socket.socket | str, ready: Callable[[str], None] | None = None
     ) -> None:
         """Serve, telling ``ready`` the address; raises LeadershipLostError when ``save`` does."""
-        self._server = await serve(listener, self._identity, self._secret, self._serve)
+        if self._encrypt:
+            server_context()  # else the first peer would stop the loop for it
+        self._server = await serve(
+            listener, self._identity, self._secret, self._serve, encrypt=self._encrypt
+        )
         pump = asyncio.get_running_loop().create_task(self._pump())
         try:
             if ready is not None:

@@ -14,7 +14,7 @@ class FleetSettings:
     ring: RingSettings = field(default_factory=RingSettings)
     tick_s: float = 0.05
     stall_s: float = 0.2  # without progress, before the coordinator is told
-    build_s: float = 2.0  # to connect to the neighbours; well below the coordinator's change_ticks
+    build_s: float = 2.5  # to connect to the neighbours; well below the coordinator's change_ticks
     report_s: float = 2.0  # between reports of the outgoing link's counters, at least
     resend_s: float = 0.25
     hold_s: float = 0.5  # after which operations go on although the coordinator said nothing

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import xxhash
 
 from ftrain.comms import wire
-from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking
+from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import CorruptionError, FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.shared_state import BlockId, Content, Offer, Plan, Role, agree
@@ -77,9 +77,7 @@ class Fetcher:
 
     def look(self, address: str, name: str) -> Found:
         """What a peer has under a name; raises what connecting raises, RemoteProtocolError."""
-        with connect_blocking(
-            address, self._access.identity, self._access.secret, timeout_s=self._timeout_s
-        ) as channel:
+        with self._access.connect(address, self._timeout_s) as channel:
             answer = _ask(channel, StateAsk(name))
             peer = channel.peer.node
             if not answer.found:
@@ -154,12 +152,7 @@ class Fetcher:
         """Fetch blocks from one donor; returns those that are missing or corrupt."""
         missing = dict.fromkeys(blocks)
         try:
-            with connect_blocking(
-                donor.address,
-                self._access.identity,
-                self._access.secret,
-                timeout_s=self._timeout_s,
-            ) as channel:
+            with self._access.connect(donor.address, self._timeout_s) as channel:
                 if channel.peer.node != donor.peer:
                     raise PeerLostError(f"{channel.peer} answers in its place")
                 if not _ask(channel, StateAsk(donor.name, tuple(blocks))).found:

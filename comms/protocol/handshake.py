@@ -11,7 +11,8 @@
 The transcript is both HELLO messages as sent, so the proofs are bound to the protocol version, the
 run, both identities and both fresh nonces. Each side's proof has a label of its own: sent back to
 its author it is worth nothing. The server proves nothing to a client that has not proved itself.
-Each direction of the session then has its own key, derived from secret and transcript.
+Each direction of the session then has its own key, derived from secret and transcript.  Inside TLS
+(:mod:`ftrain.comms.transport.tls`) the transcript begins with the hash of the server's certificate.
 
 Those values would let anyone who records a connection test guesses of a short secret. So with one,
 the nonces on the wire are ephemeral X25519 public keys, and the secret is replaced by HKDF-Extract
@@ -39,7 +40,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.protocol.key_exchange import KeyExchange, is_short
 
-PROTOCOL_VERSION = 4  # raise it in a release that changes a message: peers can't decode each other
+PROTOCOL_VERSION = 5  # raise it in a release that changes a message: peers can't decode each other
 NONCE_BYTES = 32
 
 _MAGIC = b"ftrain"
@@ -56,12 +57,19 @@ _WHY_VERSION = 1
 _WHY_RUN = 2
 _WHY_SECRET = 3
 _WHY_GARBAGE = 4
+_WHY_CLEARTEXT = 5
+_WHY_ENCRYPTED = 6
+_SAME_ENCRYPTION = "give every site the same fleet.encrypt"
 _WORDS = {
     _WHY_VERSION: "it speaks another protocol version: install the same ftrain on every node",
     _WHY_RUN: "it belongs to another run: check the address and the run id",
     _WHY_SECRET: "the job secret differs: give every node the same FTRAIN_SECRET",
     _WHY_GARBAGE: "it did not understand the greeting: check the address",
+    _WHY_CLEARTEXT: f"it accepts only encrypted connections: {_SAME_ENCRYPTION}",
+    _WHY_ENCRYPTED: f"it does not encrypt its connections: {_SAME_ENCRYPTION}",
 }
+# A client in the first role does not know the run id yet, and learns it from the server's greeting.
+_LEARNS_RUN_ID = ({"rendezvous", "coordinator"}, {"site check", "fleet"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +120,8 @@ class Handshake(ABC):
         self._exchange = KeyExchange(nonce) if is_short(secret) else None
         public = self._exchange.public if self._exchange else nonce
         self._hello = _message(_HELLO, public + _pack_identity(identity))
+        self._binding = b""
+        self._cleartext_refused = False
         self._transcript = b""
         self._gathered = b""
         self._peer: Identity | None = None
@@ -122,6 +132,14 @@ class Handshake(ABC):
     def start(self) -> bytes:
         """What to send before anything was received."""
         return b""
+
+    def bind(self, channel: bytes) -> None:
+        """Make the proofs valid only for a peer that sees the same encrypted ``channel``."""
+        self._binding = channel
+
+    def refuse_cleartext(self) -> None:
+        """The connection should have been encrypted: take a refusal, and refuse all else."""
+        self._cleartext_refused = True
 
     def needed(self) -> int:
         """How many bytes to read next; 0 when the handshake is over."""
@@ -140,6 +158,8 @@ class Handshake(ABC):
         if len(self._gathered) < _PREFIX.size:
             return b""
         magic, version, kind, body_bytes = _PREFIX.unpack_from(self._gathered)
+        if is_tls(magic):
+            return self._refuse(_WHY_ENCRYPTED, "the peer encrypts its connections")
         if magic != _MAGIC or body_bytes > _BODY_BYTES_MAX:
             return self._fail(_WHY_GARBAGE, RemoteProtocolError("the greeting is not ftrain's"))
         if self.needed() > 0:
@@ -147,13 +167,18 @@ class Handshake(ABC):
         whole, self._gathered = self._gathered, b""
         body = whole[_PREFIX.size :]
         if kind == _REFUSED:
-            why = _WORDS.get(body[0] if body else 0, "no reason that is known here was given")
+            reason = body[0] if body else 0
+            if version != PROTOCOL_VERSION:  # a release without TLS takes it for garbage
+                reason = _WHY_VERSION
+            why = _WORDS.get(reason, "no reason that is known here was given")
             self.error = AuthenticationError(f"the peer refused the connection: {why}")
             return b""
         if version != PROTOCOL_VERSION:
             return self._refuse(
                 _WHY_VERSION, f"the peer speaks protocol version {version}, not {PROTOCOL_VERSION}"
             )
+        if self._cleartext_refused:
+            return self._refuse(_WHY_CLEARTEXT, "the peer does not encrypt its connections")
         return self._step(kind, body)
 
     @abstractmethod
@@ -165,9 +190,8 @@ class Handshake(ABC):
         peer = _unpack_identity(body[NONCE_BYTES:]) if kind == _HELLO else None
         if peer is None:
             return self._fail(_WHY_GARBAGE, RemoteProtocolError("the greeting is malformed"))
-        # A host that does not know the run id yet learns it from the coordinator's greeting.
-        rendezvous = {peer.role, self._identity.role} == {"rendezvous", "coordinator"}
-        if peer.run_id != self._identity.run_id and not rendezvous:
+        learns = {peer.role, self._identity.role} in _LEARNS_RUN_ID
+        if peer.run_id != self._identity.run_id and not learns:
             return self._refuse(_WHY_RUN, f"the peer belongs to run {peer.run_id!r}, not to ours")
         if _message(_HELLO, body) == self._hello:
             return self._refuse(_WHY_SECRET, "the peer sent our own greeting back")
@@ -186,7 +210,7 @@ class Handshake(ABC):
         self.agreement = Agreement(self._peer, self._keyed(send_label), self._keyed(receive_label))
 
     def _keyed(self, label: bytes) -> bytes:
-        return hmac.digest(self._secret, label + self._transcript, hashlib.sha256)
+        return hmac.digest(self._secret, label + self._binding + self._transcript, hashlib.sha256)
 
     def _refuse(self, why: int, reason: str) -> bytes:
         return self._fail(why, AuthenticationError(f"{reason}: connection refused"))
@@ -232,6 +256,16 @@ class ServerHandshake(Handshake):
             return self._refuse(_WHY_SECRET, "the peer does not hold the job secret")
         self._agree(b"server key", b"client key")
         return _message(_PROOF, self._keyed(b"server proof"))
+
+
+def is_tls(first: bytes) -> bool:
+    """Whether a stream that begins with these bytes is a TLS handshake."""
+    return first.startswith(b"\x16\x03")
+
+
+def is_cleartext(first: bytes) -> bool:
+    """Whether a stream that begins with these bytes is this handshake without TLS."""
+    return _MAGIC.startswith(first[: len(_MAGIC)])
 
 
 def _message(kind: int, body: bytes) -> bytes:

@@ -14,8 +14,8 @@ class Place:
 
     node: int
     incarnation: int
-    address: str  # host:port
+    address: str  # host:port, followed by /ROUTE if the port is shared
     host: str
     local: str
-    state: str = ""  # host:port where it gives its state to newcomers; "": nowhere
-    ways: tuple[str, ...] = ()  # host:port of its other interfaces
+    state: str = ""  # the address where it gives its state to newcomers; "": nowhere
+    ways: tuple[str, ...] = ()  # the addresses at its other interfaces

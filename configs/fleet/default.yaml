@@ -9,6 +9,7 @@ run_id: ""
 bind: 127.0.0.1
 host: ""
 port: 0
+encrypt: true
 extra_addresses: []
 connections: 1
 congestion: ""

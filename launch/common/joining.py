@@ -31,6 +31,7 @@ _OWN_KEYS = frozenset(
         *("launch.node_rank", "launch.rdzv_endpoint", "launch.bind", "launch.host"),
         *("launch.run_dir", "launch.log_dir", "launch.tee", "launch.redirects", "checkpoint.dir"),
         *("fleet.coordinator", "fleet.directory", "fleet.bind", "fleet.host", "fleet.ways"),
+        "fleet.port",
         *("launch.preload", "launch.preload_imports"),
         *("launch.threads_per_rank", "launch.stop_grace_s"),
         *("launch.role", "launch.numa_binding", "launch.virtual_local_rank"),

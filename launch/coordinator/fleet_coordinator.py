@@ -111,6 +111,7 @@ class Candidate(ElectionCandidate):
             assured_s=term.assured_s,
             topology=Topology(job.width, tick_s=TICK_S) if job.config.measure_links else None,
             dark_s=4 * job.config.silence_s,
+            encrypt=job.config.encrypt,
         )
         self._machine = machine
         try:

@@ -21,7 +21,7 @@ from textwrap import indent
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.lock import hold
 from ftrain.checkpoint.storage.ownership import CHECK_EVERY_S, Ownership
-from ftrain.comms.addresses import bound_address, check_bind, format_address, listen_tcp
+from ftrain.comms.addresses import check_bind, format_address, listen_tcp
 from ftrain.comms.background import off_loop
 from ftrain.comms.environment import (
     SECRET_VARIABLE,
@@ -37,7 +37,9 @@ from ftrain.comms.process import (
     describe_returncode,
     usable_cores,
 )
-from ftrain.configs.schema import FtrainConfig
+from ftrain.comms.transport.access import announced_address
+from ftrain.comms.transport.shared_port import listen_as_coordinator
+from ftrain.configs.schema import FleetConfig, FtrainConfig
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, fleet_run_id
 from ftrain.launch.common.fleet_store import etcd_options
@@ -46,6 +48,7 @@ from ftrain.launch.common.notifications import Run, notification, post
 from ftrain.launch.common.script import Script
 from ftrain.launch.reporting.report import groups_text
 from ftrain.launch.reporting.status import fleet_unsaved_text, left_behind_text, read_status
+from ftrain.launch.supervisor.fleet_network import shared_port
 from ftrain.launch.supervisor.metrics import metrics_listener, start_exporter
 from ftrain.launch.supervisor.notifying import report_fleet_end
 from ftrain.launch.supervisor.options import LaunchRequest
@@ -62,6 +65,7 @@ _OWN = ("fleet.", "store", "faults", "launch.run_dir=")
 _KEPT = (  # of these, what groups are told as well
     *("fleet.bind", "fleet.host", "fleet.join_timeout_s", "fleet.replicas"),
     *("fleet.extra_addresses", "fleet.connections", "fleet.congestion"),
+    *("fleet.port", "fleet.encrypt"),
 )
 
 
@@ -108,11 +112,23 @@ def launch_fleet(request: LaunchRequest, config: FtrainConfig, script: Script) -
         _check_shared(config, given)
     job.leader_file.unlink(missing_ok=True)  # of an earlier launch
     with (
-        listen_tcp(format_address(fleet.bind, fleet.port)) as listener,
+        _coordinator_listener(fleet) as listener,
+        shared_port(fleet) as open_port,
         metrics_listener(config) as metrics,
     ):
         supervisor = FleetSupervisor(request, config, job, run_dir, listener)
-        return in_own_process(lambda: asyncio.run(supervisor.run(metrics)))
+
+        def run() -> int:
+            open_port()
+            return asyncio.run(supervisor.run(metrics))
+
+        return in_own_process(run)
+
+
+def _coordinator_listener(fleet: FleetConfig) -> socket.socket:
+    if fleet.port:
+        return listen_as_coordinator(fleet.bind, fleet.port)
+    return listen_tcp(format_address(fleet.bind, 0))
 
 
 def _group_ranks(config: FtrainConfig) -> int:
@@ -266,10 +282,9 @@ class FleetSupervisor:
 
     @property
     def _address(self) -> str:
-        fleet, address = self._config.fleet, bound_address(self._listener)
-        return (
-            format_address(fleet.host, int(address.rpartition(":")[2])) if fleet.host else address
-        )
+        fleet = self._config.fleet
+        port = fleet.port or self._listener.getsockname()[1]
+        return announced_address(fleet.bind, fleet.host, port)
 
     def _held(self) -> bool:
         """Whether a deliberate fault keeps the coordinator down; a stop needs it."""

@@ -76,6 +76,7 @@ from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.cores import core_notes
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
+from ftrain.launch.supervisor.fleet_network import exposure_warnings, shared_port
 from ftrain.launch.supervisor.found_job import (
     check_job,
     enter_job,
@@ -180,7 +181,8 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     check_interfaces(config.snapshot.interfaces)
     _check_room(settings, max(1, config.fleet.groups))
     if not config.fleet.directory:  # else the fleet's launch has warned
-        notes = core_notes(settings, max(1, config.fleet.groups))
+        notes = [*core_notes(settings, max(1, config.fleet.groups))]
+        notes += exposure_warnings(config.fleet, secret_from_environment())
         request = dataclasses.replace(request, notes=(*request.notes, *notes))
     require_supported_size(settings)
     virtual_device(settings, settings.nproc_per_node - 1)  # raises if there are too few GPUs
@@ -268,9 +270,13 @@ def _launch_job(
         if place.first or not (directory.path / "job.json").exists():
             write_job(job)
         etcd.begin(job)
-    return in_own_process(
-        lambda: asyncio.run(_run(job, directory, listener, notes, metrics, leader, scheduled))
-    )
+    open_port = stack.enter_context(shared_port(job.config.fleet))
+
+    def run() -> int:
+        open_port()
+        return asyncio.run(_run(job, directory, listener, notes, metrics, leader, scheduled))
+
+    return in_own_process(run)
 
 
 def _open_checkpoints(config: FtrainConfig, directory: RunDirectory) -> None:

@@ -134,7 +134,7 @@ def _fault_of_places(places: Sequence[Place]) -> str:
             return "a place's text is too long"
         if not (0 <= place.node < 2**31 and -(2**63) <= place.incarnation < 2**63):
             return "a place has an impossible number"
-        host, _, port = place.address.rpartition(":")
+        host, _, port = place.address.partition("/")[0].rpartition(":")
         if place.address and not (host and port.isdecimal() and int(port) < 65536):
             return "an address is none"
         if len(place.ways) > _WAYS_MAX or any(len(way) > _TEXT_CHARS_MAX for way in place.ways):

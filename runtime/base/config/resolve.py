@@ -17,10 +17,18 @@ import msgspec
 
 from ftrain.checkpoint.formats.segment import CHUNK_BYTES_MAX
 from ftrain.checkpoint.remote.filesystems import place_name
+from ftrain.comms.addresses import WILDCARDS, split_host
 from ftrain.comms.environment import HIDDEN
-from ftrain.comms.errors import ConfigError
+from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.paths import require_expanded, require_local_path
-from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, NotifyConfig, public_name
+from ftrain.configs.schema import (
+    FaultConfig,
+    FaultsConfig,
+    FleetConfig,
+    FtrainConfig,
+    NotifyConfig,
+    public_name,
+)
 from ftrain.recovery.injection.faults import KINDS, PHASES
 from ftrain.runtime.base.config.aliases import stored_key, with_public_keys
 from ftrain.runtime.base.config.installation import require_hydra
@@ -542,6 +550,23 @@ def _check_diloco(config: FtrainConfig) -> None:
         raise ConfigError("diloco.error_feedback needs quantisation: set diloco.bits to 8 or 4")
 
 
+def _check_fleet_host(fleet: FleetConfig) -> None:
+    try:
+        name, mapped_port = split_host(fleet.host)
+    except UsageError:
+        name, mapped_port = "/", 0
+    if "/" in name or name in WILDCARDS:
+        raise ConfigError(
+            f"fleet.host={fleet.host} is no address at which others can reach this host: write"
+            " NAME, or NAME:PORT behind a port mapping"
+        )
+    if mapped_port and not fleet.port:
+        raise ConfigError(
+            f"fleet.host={fleet.host} announces a port: say with fleet.port=PORT to which port of"
+            " this host it is mapped"
+        )
+
+
 def _check_fleet(config: FtrainConfig) -> None:
     fleet = config.fleet
     if fleet.groups and fleet.coordinator:
@@ -553,10 +578,11 @@ def _check_fleet(config: FtrainConfig) -> None:
             f"--join {fleet.coordinator} needs fleet.group=K, a number that no other replica group"
             " of the fleet has"
         )
-    if fleet.bind in ("0.0.0.0", "::") and not fleet.host:
+    if fleet.bind in WILDCARDS and not fleet.host:
         raise ConfigError(
             f"fleet.bind={fleet.bind} needs fleet.host=ADDRESS, under which others reach this host"
         )
+    _check_fleet_host(fleet)
     others_come = bool(config.store.endpoints or fleet.port)
     if 0 < fleet.groups < fleet.groups_min and not others_come:
         raise ConfigError(

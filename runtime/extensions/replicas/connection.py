@@ -32,6 +32,8 @@ class FleetPlace:
     store: str = ""  # host:port of the group's store; "" for a single rank
     bind: str = "127.0.0.1"
     host: str = ""  # under which others reach this rank; "": as bind
+    port: int = 0  # that the host's ranks share; 0: any free ports
+    encrypt: bool = True
     launch: str = ""  # equal in all lives of the rank
     ways: tuple[str, ...] = ()  # addresses of this host's other interfaces
     connections: int = 1  # to the next member on another host
@@ -69,7 +71,8 @@ class FleetConnection:
         identity = Identity(place.run_id, "rank", peer, incarnation)
         ring = replace(settings.ring, connections=place.connections, congestion=place.congestion)
         self._page = TelemetryPage(place.telemetry_fd)
-        self.server = Standing(Access(identity, place.secret, place.bind, place.host))
+        access = Access(identity, place.secret, place.bind, place.host, place.port, place.encrypt)
+        self.server = Standing(access)
         self.fleet = Fleet(
             place.coordinator,
             place.run_id,
@@ -78,6 +81,8 @@ class FleetConnection:
             incarnation,
             bind=place.bind,
             host=place.host,
+            port=place.port,
+            encrypt=place.encrypt,
             state=self.server.address,
             rank=place.rank,
             ranks=place.ranks,

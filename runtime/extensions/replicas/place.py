@@ -57,6 +57,8 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
         store=format_address(context.formation.store_host, context.formation.store_port),
         bind=fleet.bind,
         host=fleet.host,
+        port=fleet.port,
+        encrypt=fleet.encrypt,
         launch=f"{socket.gethostname()}:{context.run_dir}",
         ways=fleet.ways,
         connections=fleet.connections,
