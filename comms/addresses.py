@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import ipaddress
+import os
 import socket
 from contextlib import suppress
+from pathlib import Path
 
 from ftrain.comms.errors import UsageError
 
@@ -61,6 +63,12 @@ def loopback_behind(host: str) -> str:
         return ""  # connecting or binding will report the error
     addresses = [str(entry[4][0]) for entry in found]
     return addresses[0] if all(is_loopback(address) for address in addresses) else ""
+
+
+def host_id() -> str:
+    """An ID that is equal for processes that see each other's abstract sockets."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{boot}-{os.stat('/proc/thread-self/ns/net').st_ino}"
 
 
 def source_address(host: str, port: int) -> str:

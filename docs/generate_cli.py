@@ -12,7 +12,7 @@ from ftrain.launch.cli import commands
 
 PAGE = Path(__file__).parent / "reference/cli.md"
 
-_BLOCK = re.compile(r"(<!-- flags: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_BLOCK = re.compile(r"(<!-- flags: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 # What a help text has in backticks, or needs them around: paths, flags, keys and placeholders.
 _CODE = re.compile(
     r"`[^`]+`|[\w./-]*<[\w ]+>[\w/]*|\./[\w./-]+|(?<![\w-])--[\w-]+|\{\w+\}|\w+\[\w+\]"

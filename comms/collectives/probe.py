@@ -7,12 +7,91 @@ import select
 import socket
 import struct
 import termios
+import threading
 import time
 from contextlib import suppress
 
+from ftrain.comms.addresses import host_id, set_congestion
+from ftrain.comms.bulk import round_trip_s, send_unpaced
+from ftrain.comms.errors import PeerLostError
+from ftrain.comms.protocol.chunk_frames import (
+    HEADER_BYTES,
+    FrameKind,
+    Head,
+    HeadReceiver,
+    HeadSender,
+)
+from ftrain.comms.protocol.handshake import Agreement
+from ftrain.comms.protocol.place import Place
+from ftrain.comms.transport.access import Access
+from ftrain.comms.transport.listener import GREETING_S, Connection, Listener
+from ftrain.comms.transport.strangers import source_of
+
+PROBE_BYTES_MAX = 1 << 30
+PROBE_S_MAX = 5.0
+_SOURCES_MAX = 1024
 _PART_BYTES = 64 * 1024
 _LOOK_S = 0.002
 _TRASH = memoryview(bytes(_PART_BYTES))
+
+
+class ProbeListener:
+    """Takes probes at an address such as a rank with this ``access`` would announce.
+
+    It stands in for ranks where there are none, and needs no torch.  Raises UsageError.
+    """
+
+    def __init__(self, access: Access) -> None:
+        self._sources: dict[tuple[int, int], str] = {}  # oldest first
+        self._lock = threading.Lock()
+        self._listener = Listener(access, self._serve)
+        own, listener = access.identity, self._listener
+        self.place = Place(
+            own.node, own.incarnation, listener.address, host_id(), listener.local_name
+        )
+
+    def source(self, prober: Place) -> str:
+        """The IP address from which a peer's probe came; empty if none has."""
+        return self._sources.get((prober.node, prober.incarnation), "")
+
+    def close(self) -> None:
+        """Stop listening, and end the probes."""
+        self._listener.close()
+
+    def _serve(self, connection: Connection, agreement: Agreement) -> None:
+        sock, peer = connection.sock, agreement.peer
+        with self._lock:
+            self._sources[peer.node, peer.incarnation] = source_of(sock)
+            if len(self._sources) > _SOURCES_MAX:
+                del self._sources[next(iter(self._sources))]
+        sock.settimeout(GREETING_S)
+        header = b""
+        while len(header) < HEADER_BYTES:
+            if not (part := sock.recv(HEADER_BYTES - len(header))):
+                return
+            header += part
+        head = HeadReceiver(agreement.receive_key).open(header)
+        if head.word is FrameKind.PROBE:
+            take_probe(sock, min(head.value, PROBE_BYTES_MAX), PROBE_S_MAX)
+
+
+def probe(
+    access: Access, target: Place, nbytes: int, seconds: float, congestion: str = ""
+) -> tuple[int, float, float]:
+    """Connect to ``target`` over TCP, and return the bytes and seconds of :func:`send_probe` and
+    the latency in seconds (half the shortest round trip).  Raises as :meth:`Access.open`."""
+    nbytes, seconds = min(nbytes, PROBE_BYTES_MAX), min(seconds, PROBE_S_MAX)
+    sock, agreement = access.open(target.address, time.monotonic() + GREETING_S)
+    with sock:
+        peer = agreement.peer
+        if (peer.node, peer.incarnation) != (target.node, target.incarnation):
+            raise PeerLostError(f"{peer} (incarnation {peer.incarnation}) answered in its place")
+        send_unpaced(sock)
+        if congestion:
+            set_congestion(sock, congestion)
+        sock.settimeout(GREETING_S)
+        sock.sendall(HeadSender(agreement.send_key).seal(Head(FrameKind.PROBE, value=nbytes)))
+        return *send_probe(sock, nbytes, seconds), (round_trip_s(sock) or 0.0) / 2
 
 
 def send_probe(sock: socket.socket, nbytes: int, seconds: float) -> tuple[int, float]:

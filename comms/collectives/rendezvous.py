@@ -17,12 +17,11 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import cycle
-from pathlib import Path
 
-from ftrain.comms.addresses import WILDCARDS, set_congestion
-from ftrain.comms.bulk import round_trip_s, send_unpaced
+from ftrain.comms.addresses import WILDCARDS, host_id, set_congestion
+from ftrain.comms.bulk import send_unpaced
 from ftrain.comms.collectives.lanes import InLane, OutLane, garbled
-from ftrain.comms.collectives.probe import send_probe, take_probe
+from ftrain.comms.collectives.probe import PROBE_BYTES_MAX, PROBE_S_MAX, probe, take_probe
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.shared_lane import SharedIn, SharedOut
 from ftrain.comms.collectives.stream_lane import StreamIn, StreamOut
@@ -62,7 +61,6 @@ from ftrain.comms.transport.shared_port import split_route
 _ARRIVED_MAX = 256  # lanes that nobody has asked for yet; the oldest is dropped for a newer one
 _ARRIVED_FEW = 16  # more than a change needs: then those that have hung up are dropped
 _CONNECTIONS_MAX = 64
-_PROBE_BYTES_MAX, _PROBE_S_MAX = 64 * 1024 * 1024, 5.0
 _OTHERS_S = 0.5  # for a link's other connections, once one is there
 _SHARED, _STRIPED = 1, 2  # phase of a JOIN whose lane is memory, or has several connections
 _SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
@@ -196,15 +194,9 @@ class RingRendezvous:
             return ring
 
     def measure(self, target: Place, nbytes: int, seconds: float) -> tuple[int, float, float]:
-        """Probe ``target``: the bytes and seconds of :func:`send_probe`, and the latency in seconds
-        (half the shortest round trip).  Raises PeerLostError if it is unreachable."""
-        nbytes, seconds = min(nbytes, _PROBE_BYTES_MAX), min(seconds, _PROBE_S_MAX)
-        sock, agreement = self._connect(
-            target, target.address, RingSettings(), time.monotonic() + GREETING_S
-        )
-        with sock, _reaching(target):
-            sock.sendall(HeadSender(agreement.send_key).seal(Head(FrameKind.PROBE, value=nbytes)))
-            return *send_probe(sock, nbytes, seconds), (round_trip_s(sock) or 0.0) / 2
+        """See :func:`probe`.  Raises PeerLostError if ``target`` is unreachable."""
+        with _reaching(target):
+            return probe(self._access, target, nbytes, seconds)
 
     def close(self) -> None:
         """Stop listening; existing rings keep running."""
@@ -378,7 +370,7 @@ class RingRendezvous:
             sock.setblocking(True)
             head = HeadReceiver(agreement.receive_key).open(header)
             if head.word is FrameKind.PROBE:
-                take_probe(sock, min(head.value, _PROBE_BYTES_MAX), _PROBE_S_MAX)
+                take_probe(sock, min(head.value, PROBE_BYTES_MAX), PROBE_S_MAX)
                 return
             shared = head.phase == _SHARED
             if head.word is not FrameKind.JOIN or len(fds) != shared or not _sealed(fds):
@@ -466,9 +458,3 @@ def _receive_header(sock: socket.socket, fds: list[int], deadline_s: float) -> b
             raise PeerLostError("it closed the connection")
         data += part
     return data
-
-
-def host_id() -> str:
-    """An ID that is equal for processes that see each other's abstract sockets."""
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    return f"{boot}-{os.stat('/proc/thread-self/ns/net').st_ino}"

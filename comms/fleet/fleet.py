@@ -13,7 +13,7 @@ import math
 import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 from ftrain.comms.collectives.counters import LinkTraffic, TrafficTotals
@@ -32,6 +32,7 @@ from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.group_peers import GroupPeers
 from ftrain.comms.fleet.leader_file import finder
 from ftrain.comms.fleet.link import FleetLink, OutageReporter
+from ftrain.comms.fleet.link_probe import measure_link
 from ftrain.comms.fleet.link_reporter import LinkReporter
 from ftrain.comms.fleet.operations import (
     BufferPool,
@@ -46,7 +47,6 @@ from ftrain.comms.fleet.protocol.messages import (
     Counts,
     Decision,
     Farewell,
-    LinkMeasured,
     MeasureLink,
     Stall,
     Terms,
@@ -389,10 +389,7 @@ class Fleet:
             self._spawn(self._measure, effect)
 
     def _measure(self, wanted: MeasureLink) -> None:
-        found = 0, 0.0, 0.0
-        with suppress(FtrainError):
-            found = self._rendezvous.measure(wanted.target, wanted.nbytes, wanted.seconds)
-        self._link.say(LinkMeasured(wanted.number, *found))
+        self._link.say(measure_link(self.access, wanted))
 
     def _spawn(self, what: Callable[..., object], *args: object) -> None:
         run_in_thread(partial(what, *args), failed=self._end)

@@ -30,6 +30,7 @@ from ftrain.comms.fleet.protocol.messages import (
 )
 from ftrain.comms.fleet.protocol.plausible import fault_of_counters, fault_of_status
 from ftrain.comms.fleet.protocol.topology import Better, Topology, better_order
+from ftrain.comms.fleet.site_check import CHECKER_ROLE, SiteChecks
 from ftrain.comms.membership.protocol.effects import Announce
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.transport.tls import server_context
@@ -39,6 +40,10 @@ TICK_S = 0.05
 _STORE_PAUSE_S = 0.2  # before what could not be stored is stored again
 _LOOK_S = 0.01
 _YIELD_S = 5.0  # for a peer to be found out as lost whose place another launch takes
+_TAKEN = (
+    "another launch has a replica group of this number in the fleet: give every launch groups of"
+    " its own, with fleet.group"
+)
 
 
 def encode_hard(hard: FleetHard) -> bytes:
@@ -71,6 +76,8 @@ class FleetServer:
         dark_s: after which the connection to a peer counts as ended whose host is silent, though
             its process would have more time.
         encrypt: peers have to use TLS.
+        sites: checks the network to each new host, and answers ``ftrain check-site``; None: peers
+            are admitted unchecked.
     """
 
     def __init__(
@@ -85,7 +92,9 @@ class FleetServer:
         topology: Topology | None = None,
         dark_s: float = 2.0,
         encrypt: bool = True,
+        sites: SiteChecks | None = None,
     ) -> None:
+        self._sites = sites
         self._encrypt = encrypt
         self._dark_s = dark_s
         self._machine = machine
@@ -130,24 +139,43 @@ class FleetServer:
 
     async def _serve(self, channel: Channel) -> None:
         peer = channel.peer
-        old = self._channels.get(peer.node)
+        if peer.role == CHECKER_ROLE and self._sites is not None:
+            await self._sites.answer(channel)
         if peer.role != "rank" or peer.node < 0:
             return
-        if old is not None and old.peer.incarnation > peer.incarnation:
-            await self._send_away(channel)
+        if self._is_superseded(peer):
+            await self._send_away(channel, _TAKEN)
             return
         first = await channel.receive()
+        if why := await self._network_problem(channel, first):
+            await self._send_away(channel, why)
+            return
         launch = first.launch if isinstance(first, PeerStatus) else ""
-        if old is not None and self._launches.get(peer.node) != launch:
-            if not await self._gone(old):
-                await self._send_away(channel)
-                return
-            old = self._channels.get(peer.node)
+        old = self._channels.get(peer.node)
+        foreign = old is not None and self._launches.get(peer.node) != launch
+        if self._is_superseded(peer) or (old and foreign and not await self._gone(old)):
+            await self._send_away(channel, _TAKEN)
+            return
         channel.require_host(self._dark_s)
         self._launches[peer.node] = launch
-        self._channels[peer.node] = channel
-        if old is not None:
+        if old := self._channels.get(peer.node):
             old.close()
+        self._channels[peer.node] = channel
+        await self._listen(channel, first)
+
+    async def _network_problem(self, channel: Channel, first: object) -> str:
+        """Check a new host.  The machine does not know of it yet, so no member waits for it."""
+        if self._sites is None or not isinstance(first, PeerStatus) or fault_of_status(first):
+            return ""
+        return await self._sites.refusal(channel, first, self._machine.hard.view)
+
+    def _is_superseded(self, peer: Identity) -> bool:
+        old = self._channels.get(peer.node)
+        return old is not None and old.peer.incarnation > peer.incarnation
+
+    async def _listen(self, channel: Channel, first: object) -> None:
+        """Pass a peer's messages on to the machine, until its connection ends."""
+        peer = channel.peer
         self._machine.connected(peer.node, peer.incarnation)
         self._dirty.set()
         try:
@@ -189,13 +217,9 @@ class FleetServer:
             await asyncio.sleep(TICK_S)
         return False
 
-    async def _send_away(self, channel: Channel) -> None:
-        """Tell a peer to leave because another launch has its group number."""
+    async def _send_away(self, channel: Channel, why: str) -> None:
+        """Tell a peer to leave for a reason that only its user can remove."""
         peer = channel.peer
-        why = (
-            "another launch has a replica group of this number in the fleet: give every launch"
-            " groups of its own, with fleet.group"
-        )
         number = self._machine.hard.number  # it must not take this for stale
         directive = FleetDirective(
             peer.node,

@@ -32,6 +32,8 @@ Fault-tolerant training of PyTorch scripts.
   diagnose RUN_DIR       replay the rules that name hung, slow and corrupt ranks and links
   checkpoints list|show|verify|export|import|prune|rollback RUN_OR_URI
                          manage checkpoints (ftrain checkpoints --help)
+  check-site [--join HOST:PORT] [launch options]
+                         test the network between two sites (ftrain check-site --help)
   notify [launch options]
                          send a test notification to your webhook or command
   doctor [train.py]      check this machine and, optionally, a script
@@ -154,6 +156,12 @@ def _notify(tokens: Sequence[str]) -> int:
     return notify_command(tokens)
 
 
+def _check_site(tokens: Sequence[str]) -> int:
+    from ftrain.launch.cli.check_site import check_site_command
+
+    return check_site_command(tokens)
+
+
 def _report(tokens: Sequence[str]) -> int:
     from ftrain.launch.cli.report import report_command
 
@@ -197,6 +205,7 @@ _COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "verify": _verify,
     "explore": _explore,
     "selftest": _selftest,
+    "check-site": _check_site,
     "notify": _notify,
     "init": _init,
 }

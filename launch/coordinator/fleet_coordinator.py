@@ -21,13 +21,15 @@ from pathlib import Path
 from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.events import EventLog
-from ftrain.comms.fleet.access import run_of
+from ftrain.comms.fleet.access import Access, run_of
 from ftrain.comms.fleet.leader_file import read_leader, write_leader
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.protocol.topology import Topology
 from ftrain.comms.fleet.server import TICK_S, FleetServer, decode_hard
+from ftrain.comms.fleet.site_check import SiteChecks
 from ftrain.comms.process import die_with_parent, ignore_stop_signals
+from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait
 from ftrain.comms.store.base import CoordinatorStore, Leader, Term
@@ -102,22 +104,28 @@ class Candidate(ElectionCandidate):
         job = self._job
         machine = machine_of(job, await asyncio.to_thread(term.load))
         await self._took_office(term)
+        fleet, run_id, secret = job.config, run_of(job.run_id, job.width), job.secret.encode()
+        identity = Identity(run_id, "fleet", -1, 0)
+        access = Access(identity, secret, fleet.bind, fleet.host, fleet.port, fleet.encrypt)
+        sites = SiteChecks(access, self._announce, fleet.congestion)
         server = FleetServer(
             machine,
-            run_of(job.run_id, job.width),
-            job.secret.encode(),
+            run_id,
+            secret,
             save=term.save,
             announce=self._announce,
             assured_s=term.assured_s,
             topology=Topology(job.width, tick_s=TICK_S) if job.config.measure_links else None,
             dark_s=4 * job.config.silence_s,
             encrypt=job.config.encrypt,
+            sites=sites,
         )
         self._machine = machine
         try:
             await server.run(self._listener.dup())
         finally:
             self._machine = None
+            sites.close()
 
     def _not_elected(self) -> None:
         if not self._contested:

@@ -112,10 +112,26 @@ class LinkFaults:
             ranked = sorted(link, key=lambda number: (failed_links[number], places[number]))
             stays, goes = (members[places[number]] for number in ranked)
             if self._peers.present((stays,)):
-                why = f"it can't connect with replica group {stays.member}: check their network"
+                why = (
+                    f"it can't connect with replica group {stays.member}"
+                    f"{self._cause((stays, goes), views[0])}: check their network, and that each"
+                    " site admits inbound TCP connections to its fleet.port"
+                )
                 for peer in self._peers.numbers(goes):
                     self._peers.give_up(peer, goes.incarnation, why)
         return self._peers.present(members)
+
+    def _cause(self, ends: tuple[Member, Member], view: int) -> str:
+        """What one end has reported of its failure to connect to the other, in parentheses."""
+        numbers = {end.member for end in ends}
+        reports = [
+            f" (group {status.peer // self._width}: {lost.why.partition('): ')[2] or lost.why})"
+            for status in self._peers.of(ends)
+            for lost in status.lost
+            if not lost.reached and lost.number == view and lost.peer // self._width in numbers
+        ]
+        # The end that connects knows the address.  The other one only knows that nobody came.
+        return max(reports, key=lambda text: "can't connect" in text, default="")
 
 
 class SilentLinks:

@@ -149,24 +149,78 @@ class FleetDirective:
     farewell: Farewell = Farewell.COME_AGAIN  # LEAVE
 
 
+class Obstacle(Enum):
+    """Why a connection to a peer failed."""
+
+    NONE = ""
+    REFUSED = "the connection was refused"
+    NO_ANSWER = "no answer"
+    NO_ROUTE = "no route, or a firewall rejects it"
+    UNKNOWN_NAME = "the name is unknown"
+    OTHER_SERVICE = "another service answers, or the connection is closed at once"
+    LOCAL = "the connecting host is short of resources"  # which says nothing about the network
+
+
 @dataclass(frozen=True, slots=True)
 class MeasureLink:
     """The coordinator wants to know how fast a peer can send to another one."""
 
     number: int
     target: Place
-    nbytes: int  # to send, at most
+    nbytes: int  # to send on each connection, at most; 0: only connect
     seconds: float
+    connections: int = 1  # at once
 
 
 @dataclass(frozen=True, slots=True)
 class LinkMeasured:
-    """The answer: so many bytes arrived in so many seconds; 0: it could not be reached."""
+    """The answer: so many bytes arrived in so many seconds."""
 
     number: int
     nbytes: int
     seconds: float
     latency_s: float = 0.0  # one way
+    obstacle: Obstacle = Obstacle.NONE
+
+    @property
+    def bytes_per_s(self) -> float:
+        """The rate; 0 if nothing arrived."""
+        return self.nbytes / self.seconds if self.seconds > 0 else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class CheckSite:
+    """``ftrain check-site`` asks for a check, and repeats this to show that it still runs."""
+
+    place: Place  # of a listener that stands in for its ranks
+    coordinator: str  # the address that it has connected to
+    ranks: int = 1  # that would each have links of their own
+    connections: int = 1  # of each link
+
+
+@dataclass(frozen=True, slots=True)
+class Direction:
+    """The result of a site check for the connections from one site to the other."""
+
+    address: str  # host:port that was connected to
+    problem: str = ""  # what failed and what to do; empty: nothing
+    bytes_per_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class SiteReport:
+    """The answer to :class:`CheckSite`.  The measurements are 0 after a problem."""
+
+    outbound: Direction  # from the checked site to the coordinator's
+    inbound: Direction
+    same_host: bool
+    round_trip_s: float = 0.0
+    fetch_bytes_per_s: float = 0.0  # inbound, with one connection for each rank
+
+    @property
+    def problems(self) -> list[str]:
+        """What keeps the site from joining."""
+        return [one.problem for one in (self.outbound, self.inbound) if one.problem]
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from ftrain.comms.fleet.protocol.messages import (
     OPS_MAX,
     TAGS_MAX,
     WHY_CHARS_MAX,
+    CheckSite,
     Counts,
     Decision,
     FleetDirective,
@@ -68,6 +69,15 @@ def fault_of_counters(counters: LinkCounters) -> str:
     return (
         "" if all(0 <= value <= _COUNTER_MAX for value in values) else "a link counter is invalid"
     )
+
+
+def fault_of_check(request: CheckSite) -> str:
+    """What is impossible about a request for a site check, in words; empty: nothing."""
+    if min(request.ranks, request.connections) < 1:
+        return "it has no ranks or no connections"
+    if len(request.coordinator) > _TEXT_CHARS_MAX:
+        return "an address is too long"
+    return _fault_of_places((request.place,))
 
 
 def fault_of_directive(directive: FleetDirective) -> str:

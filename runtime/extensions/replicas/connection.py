@@ -10,6 +10,7 @@ from ftrain.comms.errors import AuthenticationError, PeerLostError, SessionError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.site_advice import coordinator_advice
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.telemetry import TelemetryPage, Word
@@ -136,6 +137,8 @@ class FleetConnection:
                 return
             except TimeoutError as error:
                 tries = f"; it is tried for {timeout_s:g} s (fleet.join_timeout_s)"
+                if advice := coordinator_advice(self.place.coordinator):
+                    tries += f". {advice}"
                 if self.place.rank == 0:
                     note(f"{error}{tries if self.fleet.absent_s else ''}")
         while True:
