@@ -195,8 +195,12 @@ class RingRendezvous:
 
     def measure(self, target: Place, nbytes: int, seconds: float) -> tuple[int, float, float]:
         """See :func:`probe`.  Raises PeerLostError if ``target`` is unreachable."""
-        with _reaching(target):
+        try:
             return probe(self._access, target, nbytes, seconds)
+        except AuthenticationError:
+            raise
+        except (FtrainError, OSError, UnicodeError) as error:
+            raise _unreached(target, f"can't connect: {error}") from None
 
     def close(self) -> None:
         """Stop listening; existing rings keep running."""

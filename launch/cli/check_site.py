@@ -222,7 +222,7 @@ def diloco_modes(request: LaunchRequest) -> dict[str, DilocoConfig | None]:
     """Each mode with the user's ``diloco`` keys; None where they don't go together."""
     others = [one for one in request.overrides if not one.startswith("diloco=")]
     modes: dict[str, DilocoConfig | None] = {}
-    for mode in groups()["diloco"]:
+    for mode in sorted(groups()["diloco"], key=lambda mode: mode != "default"):
         try:
             modes[mode] = _resolve(request, (f"diloco={mode}", *others)).diloco
         except ConfigError:

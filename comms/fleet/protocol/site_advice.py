@@ -48,7 +48,7 @@ def outbound_problem(address: str, obstacle: Obstacle, coordinator: str = "") ->
 
 
 def coordinator_advice(address: str) -> str:
-    """What to do if the coordinator can't be reached; empty if no other site is involved."""
+    """What to do if the coordinator can't be reached; empty for loopback, and for a file."""
     host, port = _split(address)
     if not host or _is_loopback(host):
         return ""
