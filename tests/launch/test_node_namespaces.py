@@ -36,9 +36,9 @@ def ip(*words: str, check: bool = True) -> str:
 class Host:
     """A namespace with one interface, and the launch in it."""
 
-    def __init__(self, node: int, bridge: str) -> None:
+    def __init__(self, node: int, bridge: str, network: str = "10.77.0") -> None:
         self.node, self.name = node, f"ftrain-test-{os.getpid()}-{node}"
-        self.address, self.host_name = f"10.77.0.{node + 1}", f"gpu{node}"
+        self.address, self.host_name = f"{network}.{node + 1}", f"gpu{node}"
         self.launch: subprocess.Popen[bytes] | None = None
         self.launches: list[Launch] = []  # checked when the test ends
         inner, outer = "eth0", f"port{node}"

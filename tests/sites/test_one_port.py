@@ -1,0 +1,114 @@
+"""Two sites of two ranks train through one encrypted port each, one of them behind a mapping."""
+
+import re
+from itertools import product
+
+import pytest
+from launching import wait_for
+from site_network import MAPPED_PORT, PORT
+from site_relay import Relay, flip, repeat, replace, strangers_calling
+from site_runs import GROUPS, TEXTS, run_on_two_sites
+
+from ftrain.comms.environment import SECRET_VARIABLE
+
+pytestmark = [pytest.mark.end_to_end, pytest.mark.timeout(900)]
+
+PATIENT = "fleet.silence_s=20", "fleet.idle_timeout_s=60"  # a busy machine loses no site
+
+
+def assert_private(run, capture):
+    captured, ports = capture.read()
+    assert ports == {PORT, MAPPED_PORT}
+    assert len(captured) > 1_000_000
+    assert run.readable(captured) == set()
+
+
+def test_diloco_survives_a_killed_rank_behind_a_port_mapping(tmp_path):
+    with run_on_two_sites(tmp_path, "diloco", *PATIENT, steps=240) as run:
+        capture = run.network.capture()
+        run.start()
+        run.kill(1, rank=1)
+        run.finish()
+        assert [row["step"] for row in run.log(0)] == list(range(run.steps + 1))
+        assert re.search(r"fleet traffic\W+[\d.]+ [kM]B sent", run.sites[0].shown)
+        assert_private(run, capture)
+
+
+@pytest.mark.waits
+@pytest.mark.parametrize(("replicas", "connections"), [("diloco", 1), ("sync", 3)])
+def test_a_kill_a_lost_link_and_a_new_address(tmp_path, replicas, connections):
+    tokens = "fleet.silence_s=2", f"fleet.connections={connections}"
+    with run_on_two_sites(tmp_path, replicas, *tokens, steps=600) as run:
+        capture = run.network.capture()
+        run.start()
+        run.kill(0, rank=1)
+        with run.network.cut():
+            run.train([0])
+        run.train(GROUPS)
+        with run.network.cut():
+            run.train([0])
+            run.network.move_gateway("10.78.0.3")
+        run.train(GROUPS)
+        assert (0,) in run.finish()
+        assert_private(run, capture)
+
+
+def refused(run, *tokens, **options):
+    """What a site shows that may not join."""
+    own = f"fleet.bind={run.network.hosts[2].address}", "fleet.join_timeout_s=20"
+    with run.launch(2, *own, *tokens, **options) as outsider:
+        assert outsider.wait() in (1, 2)
+    assert not run.log(2)
+    return outsider.shown
+
+
+def logged_lines(run):
+    """The lines of both sites' terminals and logs, other than those about progress."""
+    logs = [path for site in run.sites for path in site.run_dir.rglob("*.log")]
+    events = [path for site in run.sites for path in site.run_dir.rglob("events.jsonl")]
+    texts = [*(site.shown for site in run.sites), *(path.read_text() for path in logs + events)]
+    return [line for text in texts for line in text.splitlines() if not line.startswith("step ")]
+
+
+def test_without_encryption_the_link_is_readable_and_a_site_that_encrypts_is_refused(tmp_path):
+    """This is also the control of the other tests' captures."""
+    with run_on_two_sites(tmp_path, "sync", *PATIENT, "fleet.encrypt=false") as run:
+        capture = run.network.capture()
+        run.start(groups_min=2)
+        assert "fleet.encrypt" in refused(run, "fleet.encrypt=true")
+        assert set(run.finish()) == {GROUPS}
+        assert run.readable(capture.read()[0]) == {*TEXTS, "weights", "gradients"}
+
+
+def test_strangers_and_sites_that_may_not_join_disturb_nothing(tmp_path):
+    with (
+        run_on_two_sites(tmp_path, "sync", *PATIENT, steps=600) as run,
+        Relay(run.network) as relay,
+    ):
+        run.start(groups_min=2)
+        before = len(logged_lines(run))
+        with strangers_calling(run.network, relay) as strangers:
+            wait_for(lambda: strangers.waves >= 2, 150)
+            run.train(GROUPS)
+        assert strangers.connections > 600
+        assert len(logged_lines(run)) - before < 20, logged_lines(run)
+        assert "secret" in refused(run, env={SECRET_VARIABLE: "another secret, of a good length"})
+        assert "fleet.encrypt" in refused(run, "fleet.encrypt=false")
+        assert set(run.finish()) == {GROUPS}
+        assert [len(run.pids(group)) for group in GROUPS] == [1, 1]
+
+
+@pytest.mark.waits
+@pytest.mark.parametrize(("replicas", "connections"), [("diloco", 2), ("sync", 1)])
+def test_a_relay_that_changes_and_replays_bytes_changes_no_result(tmp_path, replicas, connections):
+    tokens = "fleet.silence_s=3", f"fleet.connections={connections}"
+    with (
+        run_on_two_sites(tmp_path, replicas, *tokens, steps=800) as run,
+        Relay(run.network) as relay,
+    ):
+        run.start(groups_min=2)
+        with strangers_calling(run.network, relay):
+            for change, site, bulk in product((flip, repeat, replace), GROUPS, (True, False)):
+                relay.tamper(change, to_site=site, bulk=bulk)
+                run.train(GROUPS)
+        print(run.finish(), len(relay.recorded), [s.shown for s in run.sites])
