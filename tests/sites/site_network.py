@@ -29,6 +29,7 @@ from test_node_namespaces import Host, ip
 PORT = 29500
 MAPPED_PORT = 41234
 SECOND_NAME = "second.test"
+STRANGER = "10.77.0.253"  # a second address of the internet's router
 FIREWALL = f"""
 table inet firewall {{
     chain input {{
@@ -77,6 +78,7 @@ class Network:
         self._stack = stack
         self._inside = inside
         self.internet = self._add_router("internet", "10.77.0.254")
+        ip("-n", self.internet, "address", "add", f"{STRANGER}/24", "dev", "bridge")
         self._gateway = self._add_router("gateway", "192.168.7.254")
         self.hosts = [
             self._add_host(0, self.internet, "10.77.0"),
@@ -152,7 +154,7 @@ class Capture:
         sock.setblocking(False)
 
     def read(self):
-        """The bytes of all packets so far, and the ports that TCP connections were opened to."""
+        """All packets so far, and the ports that TCP connections were opened to."""
         packets = []
         while True:
             try:
@@ -163,7 +165,7 @@ class Capture:
         assert not dropped
         segments = (one[20:] for one in packets if one[0] == 0x45 and one[9] == socket.IPPROTO_TCP)
         syns = (one for one in segments if one[13] & 0x12 == 0x02)
-        return b"".join(packets), {int.from_bytes(one[2:4]) for one in syns}
+        return packets, {int.from_bytes(one[2:4]) for one in syns}
 
 
 @contextmanager

@@ -6,9 +6,9 @@ import socket
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 
-from site_network import nft
+from site_network import STRANGER, nft
 
-BULK_BYTES = 4096  # a longer piece of a stream has tensor data
+_HEADER_BYTES_MAX = 4096
 _RECORDED_BYTES = 2**17
 
 
@@ -23,8 +23,8 @@ def repeat(piece, earlier):
 
 
 def replace(piece, earlier):
-    """An earlier piece of the same length takes this one's place."""
-    return earlier.get(len(piece))
+    """An earlier piece takes this one's place, if possible one of the same length."""
+    return earlier.get(len(piece), next(reversed(earlier.values()), piece))
 
 
 class Relay:
@@ -34,7 +34,7 @@ class Relay:
         self.recorded = []  # the site that was called, and what its caller sent
         self._network = network
         self._lock = threading.Lock()
-        self._order = None
+        self._orders = {}
         self._listeners = []
         self._sockets = []
         self._acceptors = []
@@ -61,11 +61,11 @@ class Relay:
             for sock in sockets:
                 sock.close()
 
-    def tamper(self, change, *, to_site, bulk):
-        """Apply ``change`` to the next piece of this kind, and return when it has."""
+    def tamper(self, change, kind, to_site):
+        """Apply ``change`` to the next piece of a kind. Returns an event that is set afterwards."""
         done = threading.Event()
-        self._order = change, (to_site, bulk), done
-        assert done.wait(120), f"no piece came for {change.__name__}"
+        self._orders[kind, to_site] = change, done
+        return done
 
     def _accept(self, listener, site):
         while True:
@@ -80,33 +80,32 @@ class Relay:
                 continue
             sent = bytearray()
             self.recorded.append((site, sent))
-            self._carriers.append(_started(self._carry, caller, called, site, sent))
-            self._carriers.append(_started(self._carry, called, caller, 1 - site, bytearray()))
+            self._carriers.append(_started(self._carry, caller, called, site, sent, True))
+            self._carriers.append(_started(self._carry, called, caller, 1 - site, sent, False))
 
-    def _carry(self, source, target, to_site, record):
+    def _carry(self, source, target, to_site, callers_bytes, from_caller):
         earlier = {}  # by length
         try:
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while piece := source.recv(2**20):
-                record += piece[: _RECORDED_BYTES - len(record)]
-                target.sendall(self._changed(piece, to_site, earlier))
+                if from_caller:
+                    callers_bytes += piece[: _RECORDED_BYTES - len(callers_bytes)]
+                place = _kind_of(piece, callers_bytes), to_site
+                target.sendall(self._changed(piece, place, earlier))
                 earlier[len(piece)] = piece
             target.shutdown(socket.SHUT_WR)
         except OSError:
             _hang_up(source, target)
 
-    def _changed(self, piece, to_site, earlier):
+    def _changed(self, piece, place, earlier):
         with self._lock:
-            if self._order is None:
+            if place not in self._orders:
                 return piece
-            change, kind, done = self._order
-            if kind != (to_site, len(piece) > BULK_BYTES):
-                return piece
+            change, done = self._orders[place]
             changed = change(piece, earlier)
-            if changed in (None, piece):
-                return piece
-            self._order = None
-            done.set()
+            if changed != piece:
+                del self._orders[place]
+                done.set()
             return changed
 
 
@@ -153,6 +152,7 @@ class Strangers:
     def _call(self, stack, site, data):
         sock = stack.enter_context(self._network.socket())
         sock.settimeout(2)
+        sock.bind((STRANGER, 0))
         with suppress(OSError):  # the site may hang up at any time
             sock.connect(self._network.open_ports[site])
             self.connections += 1
@@ -169,6 +169,13 @@ def strangers_calling(network, relay):
     finally:
         strangers.ended.set()
         thread.join()
+
+
+def _kind_of(piece, callers_bytes):
+    """Between two ranks, a piece of a stream is a header or a tensor."""
+    if not callers_bytes.startswith(b"ftrain/"):  # only a rank has a route
+        return "coordinator"
+    return "tensor" if len(piece) > _HEADER_BYTES_MAX else "header"
 
 
 def _started(function, *arguments):

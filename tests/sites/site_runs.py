@@ -140,19 +140,27 @@ class Run:
             weights, velocity = results[counted[-1]]
         return counted
 
-    def readable(self, captured):
-        """The kinds of text and tensors that these bytes give away."""
+    def readable(self, packets):
+        """The kinds of text and tensors that these packets give away."""
+        captured = b"".join(packets)
         found = {kind for kind, texts in TEXTS.items() for t in texts if t.encode() in captured}
+        # Whatever tensor a packet has, a few values of the exponent's byte are frequent in it.
+        large = (np.frombuffer(packet, np.uint8) for packet in packets if len(packet) > 2048)
+        if any(np.bincount(packet).max() > 0.04 * len(packet) for packet in large):
+            found.add("exponents")
         # Any 136 consecutive bytes of a tensor contain one of its pairs of values in this sample.
         count = len(captured) // 8 - 1
         sample = [np.frombuffer(captured, np.uint64, count, offset)[::16] for offset in range(8)]
         sample = np.sort(np.concatenate(sample))
         for path in (self.folder / "tensors").iterdir():
             values = np.fromfile(path, np.float32).reshape(-1, 2)
+            kind = path.name.partition("-")[0]
+            if kind == "gradients":  # the link carries their sum
+                values *= len(GROUPS)
             pairs = values[values.all(axis=1)].view(np.uint64).ravel()  # headers have zeros too
             nearest = sample[np.searchsorted(sample, pairs).clip(max=len(sample) - 1)]
             if (nearest == pairs).any():
-                found.add(path.name.partition("-")[0])
+                found.add(kind)
         return found
 
 

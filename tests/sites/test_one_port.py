@@ -7,20 +7,21 @@ import pytest
 from launching import wait_for
 from site_network import MAPPED_PORT, PORT
 from site_relay import Relay, flip, repeat, replace, strangers_calling
-from site_runs import GROUPS, TEXTS, run_on_two_sites
+from site_runs import GROUPS, ROUNDS, TEXTS, run_on_two_sites
 
 from ftrain.comms.environment import SECRET_VARIABLE
 
 pytestmark = [pytest.mark.end_to_end, pytest.mark.timeout(900)]
 
 PATIENT = "fleet.silence_s=20", "fleet.idle_timeout_s=60"  # a busy machine loses no site
+CHANGES = flip, repeat, replace
 
 
 def assert_private(run, capture):
-    captured, ports = capture.read()
+    packets, ports = capture.read()
     assert ports == {PORT, MAPPED_PORT}
-    assert len(captured) > 1_000_000
-    assert run.readable(captured) == set()
+    assert sum(map(len, packets)) > 1_000_000
+    assert run.readable(packets) == set()
 
 
 def test_diloco_survives_a_killed_rank_behind_a_port_mapping(tmp_path):
@@ -77,7 +78,8 @@ def test_without_encryption_the_link_is_readable_and_a_site_that_encrypts_is_ref
         run.start(groups_min=2)
         assert "fleet.encrypt" in refused(run, "fleet.encrypt=true")
         assert set(run.finish()) == {GROUPS}
-        assert run.readable(capture.read()[0]) == {*TEXTS, "weights", "gradients"}
+        packets, _ = capture.read()
+        assert run.readable(packets) == {*TEXTS, "exponents", "weights", "gradients"}
 
 
 def test_strangers_and_sites_that_may_not_join_disturb_nothing(tmp_path):
@@ -91,6 +93,7 @@ def test_strangers_and_sites_that_may_not_join_disturb_nothing(tmp_path):
             wait_for(lambda: strangers.waves >= 2, 150)
             run.train(GROUPS)
         assert strangers.connections > 600
+        print("LINES", len(logged_lines(run)) - before, strangers.connections)
         assert len(logged_lines(run)) - before < 20, logged_lines(run)
         assert "secret" in refused(run, env={SECRET_VARIABLE: "another secret, of a good length"})
         assert "fleet.encrypt" in refused(run, "fleet.encrypt=false")
@@ -101,14 +104,25 @@ def test_strangers_and_sites_that_may_not_join_disturb_nothing(tmp_path):
 @pytest.mark.waits
 @pytest.mark.parametrize(("replicas", "connections"), [("diloco", 2), ("sync", 1)])
 def test_a_relay_that_changes_and_replays_bytes_changes_no_result(tmp_path, replicas, connections):
-    tokens = "fleet.silence_s=3", f"fleet.connections={connections}"
+    tokens = *PATIENT, f"fleet.connections={connections}"
     with (
         run_on_two_sites(tmp_path, replicas, *tokens, steps=800) as run,
         Relay(run.network) as relay,
     ):
+        initial_weights = relay.tamper(flip, "tensor", to_site=1)
         run.start(groups_min=2)
+        assert initial_weights.is_set()
         with strangers_calling(run.network, relay):
-            for change, site, bulk in product((flip, repeat, replace), GROUPS, (True, False)):
-                relay.tamper(change, to_site=site, bulk=bulk)
+            for change, kind, site in product(CHANGES, ("header", "tensor"), GROUPS):
+                assert relay.tamper(change, kind, site).wait(100), (change, kind, site)
                 run.train(GROUPS)
-        print(run.finish(), len(relay.recorded), [s.shown for s in run.sites])
+            assert "data was changed on the way" in run.sites[0].shown
+            assert [len(run.pids(group)) for group in GROUPS] == [1, 1]
+            whole_rounds = run.log(0)[-1]["step"] // ROUNDS[replicas][0]
+            # The coordinator speaks only when something happens to the ranks. A site that loses
+            # its connection to it may have to restart.
+            for change, site in product(CHANGES, GROUPS):
+                orders = [relay.tamper(change, kind, site) for kind in ("coordinator", "tensor")]
+                assert all(done.wait(100) for done in orders), (change, site)
+                run.train(GROUPS)
+        assert set(run.finish()[:whole_rounds]) == {GROUPS}
