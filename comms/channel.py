@@ -60,7 +60,7 @@ from ftrain.comms.protocol.handshake import (
     Identity,
     ServerHandshake,
 )
-from ftrain.comms.transport.shared_port import take_passed
+from ftrain.comms.transport.shared_port import accept_offer, take_passed
 from ftrain.comms.transport.strangers import Strangers, source_of
 from ftrain.comms.transport.tls import TlsHandshake
 
@@ -511,10 +511,7 @@ class Server:
         try:
             async with asyncio.timeout(TLS_HANDSHAKE_S if self._encrypt else HANDSHAKE_S):
                 if self._shares_port:
-                    with sock as local:
-                        await _wait_readable(local)
-                        sock = take_passed(local)
-                    sock.setblocking(False)
+                    sock = await _take_offered(sock)
                     self._tasks[task] = sock
                     self._count_stranger(task)
                 nonce = secrets.token_bytes(NONCE_BYTES)
@@ -602,6 +599,17 @@ async def _resolve(host: str, port: int) -> tuple[int, Any]:
     except socket.gaierror:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=kind)
     return found[0][0], found[0][4]
+
+
+async def _take_offered(local: socket.socket) -> socket.socket:
+    """The TCP connection that a shared port offers on ``local``, which is closed."""
+    with local:
+        await _wait_readable(local)
+        accept_offer(local)
+        await _wait_readable(local)
+        sock = take_passed(local)
+    sock.setblocking(False)
+    return sock
 
 
 async def _wait_readable(sock: socket.socket) -> None:

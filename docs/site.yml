@@ -88,6 +88,8 @@ nav:
           - Notifications: reference/notifications.md
       - Several sites:
           - Replica groups: reference/replica_groups.md
+          - Connecting sites: reference/sites.md
+          - Security: reference/security.md
           - DiLoCo: reference/diloco.md
           - Fleet collectives: reference/fleet.md
   - Design:

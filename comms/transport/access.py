@@ -141,6 +141,6 @@ def _connect_local(name: str, deadline_s: float) -> socket.socket:
             except BlockingIOError:  # a unix socket does not wait while many others connect
                 if time.monotonic() >= deadline_s:
                     raise
-                time.sleep(_PAUSE_S)
+                time.sleep(_PAUSE_S)  # nothing tells when its queue has room
         undo.pop_all()
     return sock

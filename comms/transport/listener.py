@@ -15,7 +15,13 @@ from ftrain.comms.channel_blocking import authenticate
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Agreement, ServerHandshake
 from ftrain.comms.transport.access import Access, local_name
-from ftrain.comms.transport.shared_port import is_passed, listen_local, new_route, take_passed
+from ftrain.comms.transport.shared_port import (
+    accept_offer,
+    is_offer,
+    listen_local,
+    new_route,
+    take_passed,
+)
 from ftrain.comms.transport.strangers import Strangers, source_of
 from ftrain.comms.transport.tls import server_context
 
@@ -153,8 +159,9 @@ class Listener:
         sock = connection.sock
         sock.settimeout(GREETING_S)
         is_local = sock.family == socket.AF_UNIX
-        if is_local and is_passed(sock):
+        if is_local and is_offer(sock):
             is_local = False
+            accept_offer(sock)
             passed = take_passed(sock)
             with self._lock:
                 sock.close()

@@ -4,6 +4,9 @@ Such a listener has an abstract unix socket, and the address ``host:port/ROUTE``
 with ``ftrain/ROUTE``.  The owner of the port reads that and passes the connection's descriptor to
 the listener, so no data goes through the owner.  A connection without a route is the coordinator's.
 
+A descriptor is sent only when the listener has asked for it.  Linux limits the descriptors in
+transit for all processes of a user, so a flood that queued them would crash the data loaders.
+
 The owner has no table of listeners.  So they come and go freely, and several launches on a host
 can own the same port.
 """
@@ -19,6 +22,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 
 from ftrain.comms.addresses import WILDCARDS, format_address, listen_tcp
 from ftrain.comms.errors import PeerLostError, UsageError
@@ -28,8 +32,10 @@ from ftrain.comms.transport.strangers import Strangers, source_of
 _ROUTE_BYTES = 8  # random ones, so that only who was told a listener's address reaches it
 _PREFIX = re.compile(rb"ftrain/([0-9a-f]{%d})" % (2 * _ROUTE_BYTES))
 _PREFIX_BYTES = len("ftrain/") + 2 * _ROUTE_BYTES  # no client's first message is shorter
-_PASSED = b"\0"  # comes with a descriptor; no handshake begins so
+_OFFER = b"\0"  # no handshake begins so
 _PREFIX_S = 2.0
+_OFFER_S = 30.0  # for a busy listener; its clients give up no later
+_CHECK_EVERY_S = 0.25
 _STRANGERS_MAX = 256
 _BACKLOG = 1024
 _PAUSE_S = 0.02
@@ -77,14 +83,20 @@ def listen_as_coordinator(bind: str, port: int) -> socket.socket:
         ) from None
 
 
-def is_passed(local: socket.socket) -> bool:
-    """Whether a unix connection brings a TCP connection; waits for its first byte."""
-    return local.recv(1, socket.MSG_PEEK) == _PASSED
+def is_offer(local: socket.socket) -> bool:
+    """Whether a unix connection offers a TCP connection; waits for its first byte."""
+    return local.recv(1, socket.MSG_PEEK) == _OFFER
+
+
+def accept_offer(local: socket.socket) -> None:
+    """Ask for the TCP connection that ``local`` offers.  Raises OSError."""
+    local.recv(len(_OFFER))
+    local.sendall(_OFFER)
 
 
 def take_passed(local: socket.socket) -> socket.socket:
-    """The TCP connection that ``local`` brings.  Raises OSError."""
-    _, fds, _, _ = socket.recv_fds(local, len(_PASSED), 1)
+    """The TCP connection that ``local`` brings after :func:`accept_offer`.  Raises OSError."""
+    _, fds, _, _ = socket.recv_fds(local, len(_OFFER), 1)
     if not fds:
         raise PeerLostError("no connection was passed")
     os.set_inheritable(fds[0], False)
@@ -95,6 +107,20 @@ def take_passed(local: socket.socket) -> socket.socket:
         raise
 
 
+@dataclass(slots=True, eq=False)
+class _Waiting:
+    """A connection that waits for its prefix, and then for its listener."""
+
+    sock: socket.socket
+    deadline_s: float
+    local: socket.socket | None = None  # to the listener
+
+    def close(self) -> None:
+        self.sock.close()
+        if self.local is not None:
+            self.local.close()
+
+
 class SharedPort:
     """Listens on ``port`` at each of ``binds``, and passes connections on once it is started.
 
@@ -103,8 +129,8 @@ class SharedPort:
 
     def __init__(self, binds: Sequence[str], port: int) -> None:
         self._port = port
-        self._waiting: dict[socket.socket, float] = {}  # deadlines for the prefix, oldest first
-        self._strangers: Strangers[socket.socket] = Strangers()
+        self._waiting: set[_Waiting] = set()
+        self._strangers: Strangers[_Waiting] = Strangers()
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="ftrain-port", daemon=True)
         with ExitStack() as undo:
@@ -126,8 +152,10 @@ class SharedPort:
                 with suppress(OSError):
                     listener.shutdown(socket.SHUT_RDWR)
             self._thread.join()
-        for sock in (*self._listeners, *self._waiting):
-            sock.close()
+        for listener in self._listeners:
+            listener.close()
+        for waiting in self._waiting:
+            waiting.close()
 
     def __enter__(self) -> SharedPort:
         return self
@@ -140,21 +168,17 @@ class SharedPort:
             for listener in self._listeners:
                 listener.setblocking(False)
                 self._selector.register(listener, selectors.EVENT_READ, listener)
+            check_s = 0.0
             while not self._closed:
-                for key, _ in self._selector.select(self._drop_overdue()):
+                for key, _ in self._selector.select(_CHECK_EVERY_S if self._waiting else None):
                     if key.data in self._listeners:
                         self._accept(key.data)
                     elif key.data in self._waiting:
-                        self._route(key.data)
-
-    def _drop_overdue(self) -> float | None:
-        """Close what has not sent its prefix in time; returns the seconds to the next deadline."""
-        while self._waiting:
-            sock, deadline_s = next(iter(self._waiting.items()))
-            if (left_s := deadline_s - time.monotonic()) > 0:
-                return left_s
-            self._drop(sock)
-        return None
+                        self._advance(key.data)
+                if (now_s := time.monotonic()) >= check_s:
+                    check_s = now_s + _CHECK_EVERY_S
+                    for overdue in [one for one in self._waiting if one.deadline_s < now_s]:
+                        self._drop(overdue)
 
     def _accept(self, listener: socket.socket) -> None:
         try:
@@ -164,26 +188,38 @@ class SharedPort:
         except OSError:  # no descriptors left: the kernel keeps the connection meanwhile
             time.sleep(_PAUSE_S)
             return
+        waiting = _Waiting(sock, time.monotonic() + _PREFIX_S)
         try:
             sock.setblocking(False)
             # A slow sender does not wake this thread for each byte.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _PREFIX_BYTES)
-            self._selector.register(sock, selectors.EVENT_READ, sock)
+            self._selector.register(sock, selectors.EVENT_READ, waiting)
         except OSError:
             sock.close()
             return
-        self._waiting[sock] = time.monotonic() + _PREFIX_S
-        for dropped in self._strangers.add(sock, source_of(sock), _STRANGERS_MAX):
+        self._waiting.add(waiting)
+        for dropped in self._strangers.add(waiting, source_of(sock), _STRANGERS_MAX):
             self._drop(dropped)
 
-    def _route(self, sock: socket.socket) -> None:
-        with suppress(OSError):  # the client has gone
-            names = self._targets(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-            for name in names:
-                if _pass_on(sock, name):
-                    break
-        self._drop(sock)
+    def _advance(self, waiting: _Waiting) -> None:
+        """Offer a connection whose prefix has come, or pass it to the listener that has asked."""
+        with suppress(OSError):  # the client or the listener has gone
+            if waiting.local is None:
+                self._offer(waiting)
+                return
+            if waiting.local.recv(len(_OFFER)):
+                socket.send_fds(waiting.local, [_OFFER], [waiting.sock.fileno()])
+        self._drop(waiting)
+
+    def _offer(self, waiting: _Waiting) -> None:
+        names = self._targets(waiting.sock)
+        waiting.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        waiting.local = next(filter(None, map(_make_offer, names)), None)
+        if waiting.local is None:
+            raise ConnectionRefusedError
+        waiting.deadline_s = time.monotonic() + _OFFER_S
+        self._selector.unregister(waiting.sock)
+        self._selector.register(waiting.local, selectors.EVENT_READ, waiting)
 
     def _targets(self, sock: socket.socket) -> list[str]:
         """The unix sockets that a connection may be meant for; none for rubbish."""
@@ -196,23 +232,25 @@ class SharedPort:
         binds = (sock.getsockname()[0], *WILDCARDS)
         return [_coordinator_socket_name(bind, self._port) for bind in binds]
 
-    def _drop(self, sock: socket.socket) -> None:
-        del self._waiting[sock]
-        self._strangers.discard(sock)
-        self._selector.unregister(sock)
-        sock.close()
+    def _drop(self, waiting: _Waiting) -> None:
+        self._waiting.remove(waiting)
+        self._strangers.discard(waiting)
+        with suppress(KeyError):  # it could not be registered
+            self._selector.unregister(waiting.local or waiting.sock)
+        waiting.close()
 
 
-def _pass_on(sock: socket.socket, name: str) -> bool:
-    """Give a connection to a listener, without waiting; False if it is gone or overloaded."""
+def _make_offer(name: str) -> socket.socket | None:
+    """Tell a listener of a connection, without waiting; None if it is gone or overloaded."""
+    local = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as local:
-            local.setblocking(False)
-            local.connect("\0" + name)
-            socket.send_fds(local, [_PASSED], [sock.fileno()])
+        local.setblocking(False)
+        local.connect("\0" + name)
+        local.send(_OFFER)
     except OSError:
-        return False
-    return True
+        local.close()
+        return None
+    return local
 
 
 def _coordinator_socket_name(bind: str, port: int) -> str:

@@ -23,7 +23,7 @@ from ftrain.comms.protocol.handshake import Agreement, Handshake, ServerHandshak
 from ftrain.comms.syscalls import memfd_create
 
 _RECORD_BYTES = 16 * 1024  # of plaintext in a TLS record, at most
-_BATCH_BYTES = 256 * 1024  # for one system call; more would leave the CPU's cache
+_BATCH_BYTES = 1024 * 1024  # for one system call: a ring's chunk
 _HANDSHAKE_BYTES_MAX = 64 * 1024  # from a peer that is not authenticated yet; 3 KB are usual
 
 
@@ -146,6 +146,7 @@ class TlsSocket(socket.socket):
             self._encrypt(buffers)
         while self._unsent:
             self._unsent = self._unsent[super().send(self._unsent) :]
+        self._unsent = memoryview(b"")  # the empty rest would keep all of it in memory
         return self._unsent_for
 
     def send(self, data: Any, flags: int = 0) -> int:
@@ -201,9 +202,9 @@ class TlsSocket(socket.socket):
         count = 0
         try:
             for buffer in buffers:
-                if part := memoryview(buffer)[: _BATCH_BYTES - count]:
+                if part := memoryview(buffer)[:_BATCH_BYTES]:
                     count += self._tls.write(part)
-                if count == _BATCH_BYTES:
+                if count >= _BATCH_BYTES:
                     break
         except ssl.SSLError as error:
             raise ConnectionError(errno.EPIPE, f"TLS has failed ({_reason(error)})") from None
@@ -213,7 +214,7 @@ class TlsSocket(socket.socket):
     def _receive(self, wanted: int, flags: int) -> bool:
         """Get more ciphertext from the kernel; False at the end of the stream."""
         # Most connections carry only short messages, and need no large buffer.
-        size = _BATCH_BYTES if wanted > _RECORD_BYTES else _RECORD_BYTES
+        size = min(wanted, _BATCH_BYTES) + _RECORD_BYTES
         if self._arrived.nbytes < size:
             self._arrived = memoryview(bytearray(size))
         count = super().recv_into(self._arrived, 0, flags)

@@ -6,8 +6,8 @@ import os
 import random
 import socket
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import xxhash
@@ -15,7 +15,7 @@ from fleet_samples import SECRET
 
 from ftrain.comms import wire
 from ftrain.comms.addresses import parse_address
-from ftrain.comms.channel_blocking import shake_hands
+from ftrain.comms.channel_blocking import authenticate
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.messages import PeerStatus
 from ftrain.comms.protocol.chunk_frames import FrameKind, Head, HeadSender
@@ -29,6 +29,7 @@ from ftrain.comms.protocol.handshake import (
 )
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
+from ftrain.comms.transport.tls import TlsHandshake
 
 Dial = Callable[[], socket.socket]
 HOSTILE_S = 5.0
@@ -99,6 +100,7 @@ def strangers(rng: random.Random, dial: Dial, frames: int) -> None:
     """So many connections that never authenticate themselves."""
     who = Identity("run", "rank", 9, 1)
     session = recorded_session(who)
+    tls_hello = TlsHandshake(ClientHandshake(who, SECRET, bytes(NONCE_BYTES))).start()
     for number in range(frames):
         with dial() as sock, suppress(OSError):
             if number % 10 == 0:  # replayed as it was: the nonce is another one
@@ -106,6 +108,8 @@ def strangers(rng: random.Random, dial: Dial, frames: int) -> None:
                 assert ended(sock), "a replayed session was let in"
             elif number % 10 == 1:
                 _wrong_secret(sock, who)
+            elif number % 10 < 5:
+                sock.sendall(mutate(rng, tls_hello))
             else:
                 sock.sendall(mutate(rng, session if number % 2 else session[: len(session) // 3]))
 
@@ -113,7 +117,7 @@ def strangers(rng: random.Random, dial: Dial, frames: int) -> None:
 def _wrong_secret(sock: socket.socket, who: Identity) -> None:
     handshake = ClientHandshake(who, b"another secret", os.urandom(NONCE_BYTES))
     with suppress(FtrainError):
-        shake_hands(sock, handshake, time.monotonic() + HOSTILE_S)
+        _authenticate(sock, handshake)
         raise AssertionError("another secret was let in")
 
 
@@ -129,20 +133,33 @@ def ended(sock: socket.socket) -> bool:
     return True
 
 
-def known(sock: socket.socket, who: Identity) -> Agreement:
-    """Authenticate, as somebody who holds the secret."""
-    handshake = ClientHandshake(who, SECRET, os.urandom(NONCE_BYTES))
-    agreement = shake_hands(sock, handshake, time.monotonic() + HOSTILE_S)
-    sock.settimeout(HOSTILE_S)
-    return agreement
+def _authenticate(
+    sock: socket.socket, handshake: ClientHandshake
+) -> tuple[socket.socket, Agreement]:
+    deadline_s = time.monotonic() + HOSTILE_S
+    return authenticate(sock, handshake, deadline_s, encrypt=sock.family != socket.AF_UNIX)
+
+
+@contextmanager
+def known(dial: Dial, who: Identity) -> Iterator[tuple[socket.socket, bytes]]:
+    """A connection of somebody who holds the secret, and its key.  It may end at any time."""
+    while True:
+        handshake = ClientHandshake(who, SECRET, os.urandom(NONCE_BYTES))
+        # The strangers beside it come from the same address, and may displace it.
+        with dial() as plain, suppress(ConnectionError):
+            sock, agreement = _authenticate(plain, handshake)
+            sock = sock.dup() if sock is plain else sock
+            break
+    with sock, suppress(OSError):
+        sock.settimeout(HOSTILE_S)
+        yield sock, agreement.send_key
 
 
 def wrong_frames(rng: random.Random, dial: Dial, who: Identity, frames: int, said: object) -> None:
     """Authenticated connections, on each of which one control frame is wrong."""
     payload = wire.encode(said)
     for number in range(frames):
-        with dial() as sock, suppress(OSError):
-            key = known(sock, who).send_key
+        with known(dial, who) as (sock, key):
             right = FrameSender(key, xxhash.xxh3_64_intdigest)
             how = number % 4
             if how == 0:  # keyed by somebody else
@@ -161,8 +178,8 @@ def wrong_joins(
 ) -> None:
     """Authenticated connections to a peer that begin with a wrong word, or wrong descriptors."""
     for number in range(joins):
-        with dial() as sock, suppress(OSError):
-            sender = HeadSender(known(sock, who).send_key)
+        with known(dial, who) as (sock, key):
+            sender = HeadSender(key)
             word = rng.choice(list(FrameKind)) if number % 3 else FrameKind.JOIN
             epoch = rng.choice((0, 1, 2**31, 2**32 - 1))
             head = Head(word, OpId(0, epoch), 0, rng.randrange(2**32), rng.randrange(3))

@@ -129,7 +129,8 @@ def test_only_the_first_sum_in_place_takes_memory(shares: bool) -> None:
             tracemalloc.stop()
 
     with fleets(2, settings) as made:
-        little = settings.chunk_bytes // 4
+        tls_buffers = 0 if shares else 2 * settings.chunk_bytes  # of ciphertext, in and out
+        little = settings.chunk_bytes // 4 + tls_buffers
         assert peak_bytes(lambda f, t: all_reduce(f, t, out=torch.empty_like(t))) < little
         assert peak_bytes(lambda f, t: all_reduce(f, t, restore=False)) < little
         assert 0 <= peak_bytes(all_reduce) - tensors[0].nbytes < little

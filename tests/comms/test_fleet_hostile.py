@@ -33,7 +33,6 @@ from hostile_frames import (
 from test_fleet import agree, last_members
 from test_group_peers import group
 
-from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.collectives import shared_lane
 from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FtrainError
@@ -178,12 +177,12 @@ def test_wrong_frames_where_a_newcomer_gets_the_state(draw: tuple[int, int]) -> 
     with closing(Standing(Access(Identity("run", "rank", 0, 1), SECRET))) as standing:
         standing.settle()
         standing.stand(9, 5, (), b"small")
-        with closing(connect_blocking(standing.address, STRANGER, SECRET)) as newcomer:
+        with closing(Access(STRANGER, SECRET).connect(standing.address, 5)) as newcomer:
             newcomer.send(StateAsk("9"))
             answer = newcomer.receive()
         before = [resources(os.getpid())]
         attack(partial(dial_tcp, standing.address), *draw, StateAsk("9"))
-        with closing(connect_blocking(standing.address, STRANGER, SECRET)) as newcomer:
+        with closing(Access(STRANGER, SECRET).connect(standing.address, 5)) as newcomer:
             newcomer.send(StateAsk("9"))
             assert newcomer.receive() == answer
         assert (answer.found, answer.revision) == (True, 5)

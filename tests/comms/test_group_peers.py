@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.group_peers import GroupPeers
@@ -80,7 +79,7 @@ def test_an_operation_passes_when_every_rank_has_it() -> None:
 def test_who_belongs_to_another_group_is_not_missed() -> None:
     with group(2) as made:
         for identity in (Identity("run", "rank", 3, 1), Identity("run", "rank", 1, 0)):
-            connect_blocking(made.peers[0].address, identity, bytes(32)).close()
+            Access(identity, bytes(32)).connect(made.peers[0].address, 5).close()
         time.sleep(0.05)
         passed = threading.Barrier(3)
         for peer in made.peers:

@@ -213,7 +213,9 @@ def test_fewer_bytes_travel(links: str, monkeypatch: pytest.MonkeyPatch) -> None
             print(f"{links}, {how}: {travelled} of {plain} bytes, {travelled / plain:.4f}")
             assert travelled < plain * (how.bits / 32 + 0.003)
             if links == "tcp":  # as the kernel counts them, with 48 bytes before each chunk
-                assert 0 < received_bytes(made) - before - travelled < 64 * len(came)
+                records = len(came) + sum(head.nbytes > 0 for head in came)
+                framed = travelled + 22 * records  # what TLS 1.3 adds to each
+                assert 0 < received_bytes(made) - before - framed < 64 * len(came)
 
 
 def received_bytes(made: list[Ring]) -> int:

@@ -311,7 +311,8 @@ def test_nobody_without_the_secret_gets_anything() -> None:
 # ------------------------------------------------------------------ one goes, one comes
 
 
-def test_all_give_up_when_one_can_not_reach_the_only_donor() -> None:
+def test_all_give_up_when_one_can_not_reach_the_only_donor(monkeypatch) -> None:
+    monkeypatch.setattr("ftrain.comms.transport.access._own_listener", lambda *_: None)
     coordinator = Coordinator(members_expected=2)
     hosts = ["127.0.0.2", ""]  # nobody listens there; the ring goes through shared memory
     made = [
