@@ -8,6 +8,7 @@ still takes nothing along while there is another.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import heapq
 import os
@@ -26,7 +27,7 @@ from itertools import count
 import xxhash
 
 from ftrain.comms.collectives.lanes import BorrowedIn, lost, not_in_children, shut, tcp_bytes
-from ftrain.comms.errors import FtrainError, RemoteProtocolError, StateError
+from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.chunk_frames import FrameKind, Head
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.piece_frames import (
@@ -413,7 +414,7 @@ class StripedIn(BorrowedIn):
                     if not self._read(source):
                         self._sources.remove(source)
             error = lost(self.peer, "it closed the connection")
-        except RemoteProtocolError as raised:
+        except (PeerLostError, RemoteProtocolError) as raised:
             error = raised
         except BaseException as raised:  # whatever it is, the ring must hear of it
             error = StateError(f"a transport thread failed: {raised!r}")
@@ -466,7 +467,10 @@ class StripedIn(BorrowedIn):
             source.wait_for(PIECE_HEADER_BYTES)
         except BlockingIOError:
             return True
-        except OSError:
+        except OSError as error:
+            if error.errno == errno.EBADMSG:
+                # The sender counts what has reached the kernel as delivered, and won't repeat it.
+                raise lost(self.peer, error.strerror) from None
             return False
         self._end_piece(source, source.piece)
         return True
