@@ -64,11 +64,12 @@ def refused(run, *tokens, **options):
 
 
 def logged_lines(run):
-    """The lines of both sites' terminals and logs, other than those about progress."""
+    """The lines of both sites' terminals and logs, other than the periodic ones."""
     logs = [path for site in run.sites for path in site.run_dir.rglob("*.log")]
     events = [path for site in run.sites for path in site.run_dir.rglob("events.jsonl")]
     texts = [*(site.shown for site in run.sites), *(path.read_text() for path in logs + events)]
-    return [line for text in texts for line in text.splitlines() if not line.startswith("step ")]
+    periodic = re.compile(r'\bstep \d+/\d+|"kind": ?"overhead"')
+    return [line for text in texts for line in text.splitlines() if not periodic.search(line)]
 
 
 def test_without_encryption_the_link_is_readable_and_a_site_that_encrypts_is_refused(tmp_path):
@@ -93,7 +94,6 @@ def test_strangers_and_sites_that_may_not_join_disturb_nothing(tmp_path):
             wait_for(lambda: strangers.waves >= 2, 150)
             run.train(GROUPS)
         assert strangers.connections > 600
-        print("LINES", len(logged_lines(run)) - before, strangers.connections)
         assert len(logged_lines(run)) - before < 20, logged_lines(run)
         assert "secret" in refused(run, env={SECRET_VARIABLE: "another secret, of a good length"})
         assert "fleet.encrypt" in refused(run, "fleet.encrypt=false")
