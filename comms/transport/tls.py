@@ -174,9 +174,8 @@ class TlsSocket(socket.socket):
                 if not self._receive(wanted, flags & ~socket.MSG_WAITALL):
                     break
                 continue
-            except ssl.SSLError as error:
-                why = f"data was changed on the way ({_reason(error)})"
-                raise ConnectionError(errno.EBADMSG, why) from None
+            except ssl.SSLError:
+                raise ConnectionError(errno.EBADMSG, "data was changed on the way") from None
             if not more:
                 break
             count += more
@@ -272,4 +271,4 @@ def _context(side: int) -> ssl.SSLContext:
 
 
 def _reason(error: ssl.SSLError) -> str:
-    return (getattr(error, "reason", None) or "closed").lower().replace("_", " ")
+    return (getattr(error, "reason", None) or "TLS error").replace("_", " ").lower()
