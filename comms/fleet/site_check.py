@@ -29,7 +29,7 @@ from ftrain.comms.fleet.protocol.messages import (
     View,
 )
 from ftrain.comms.fleet.protocol.plausible import fault_of_check
-from ftrain.comms.fleet.protocol.site_advice import (
+from ftrain.comms.fleet.site_advice import (
     coordinator_advice,
     inbound_problem,
     lasting_address,

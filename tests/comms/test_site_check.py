@@ -31,13 +31,13 @@ from ftrain.comms.fleet.protocol.messages import (
     PeerStatus,
 )
 from ftrain.comms.fleet.protocol.peers import Limits, Peers
-from ftrain.comms.fleet.protocol.site_advice import (
+from ftrain.comms.fleet.server import FleetServer
+from ftrain.comms.fleet.site_advice import (
     coordinator_advice,
     inbound_problem,
     lasting_address,
     outbound_problem,
 )
-from ftrain.comms.fleet.server import FleetServer
 from ftrain.comms.fleet.site_check import SiteChecks, check_site, checker_identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.transport.access import Access

@@ -10,8 +10,8 @@ from ftrain.comms.errors import AuthenticationError, PeerLostError, SessionError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.protocol.messages import Terms
-from ftrain.comms.fleet.protocol.site_advice import coordinator_advice
 from ftrain.comms.fleet.settings import FleetSettings
+from ftrain.comms.fleet.site_advice import coordinator_advice
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.extensions.replicas.formation import Formation

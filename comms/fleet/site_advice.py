@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 
+from ftrain.comms.addresses import is_loopback
 from ftrain.comms.fleet.protocol.messages import Obstacle
 
 _FIRST, _JOINING = "the first site", "the joining site"
@@ -50,7 +51,7 @@ def outbound_problem(address: str, obstacle: Obstacle, coordinator: str = "") ->
 def coordinator_advice(address: str) -> str:
     """What to do if the coordinator can't be reached; empty for loopback, and for a file."""
     host, port = _split(address)
-    if not host or _is_loopback(host):
+    if not host or is_loopback(host):
         return ""
     return (
         f"If the first site runs, open TCP port {port} there for inbound connections, and check"
@@ -60,7 +61,7 @@ def coordinator_advice(address: str) -> str:
 
 def _problem(site: str, address: str, obstacle: Obstacle, mapping: str) -> str:
     host, port = _split(address)
-    if _is_loopback(host):
+    if is_loopback(host):
         remedy = (
             "set fleet.bind=0.0.0.0, fleet.port=PORT and fleet.host=ADDRESS, because no other host"
             " reaches a loopback address"
@@ -95,8 +96,3 @@ def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     except ValueError:
         return None
     return getattr(address, "ipv4_mapped", None) or address
-
-
-def _is_loopback(host: str) -> bool:
-    address = _ip(host)
-    return host == "localhost" if address is None else address.is_loopback
