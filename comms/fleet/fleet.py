@@ -153,15 +153,9 @@ class Fleet:
         self._error: FtrainError | None = None
         self._stalls, self._checking_until_s = StallDetector(self._settings.stall_s), 0.0
         self._link_reporter = LinkReporter(self._settings.report_s)
-        machine = FleetPeer(
-            self._rendezvous.place,
-            terms=terms,
-            launch=launch,
-            resend_ticks=self._settings.ticks(self._settings.resend_s),
-            hold_ticks=self._settings.ticks(self._settings.hold_s),
-        )
+        self._machine = self._new_machine(terms, launch)
         self._link = FleetLink(
-            machine,
+            self._machine,
             self.access,
             find=coordinator if callable(coordinator) else finder(coordinator),
             perform=self._perform,
@@ -169,9 +163,17 @@ class Fleet:
             refused=self._end,
             tick_s=self._settings.tick_s,
         )
-        self._machine = machine
         if self._group_peers is None:
             self._link.start()
+
+    def _new_machine(self, terms: Terms, launch: str) -> FleetPeer:
+        return FleetPeer(
+            self._rendezvous.place,
+            terms=terms,
+            launch=launch,
+            resend_ticks=self._settings.ticks(self._settings.resend_s),
+            hold_ticks=self._settings.ticks(self._settings.hold_s),
+        )
 
     # ------------------------------------------------------------------ for its user
 

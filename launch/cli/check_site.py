@@ -37,6 +37,7 @@ from ftrain.launch.cli.site_estimates import Estimates
 from ftrain.launch.reporting.schedule import duration_text
 from ftrain.launch.supervisor.fleet_network import exposure_warnings, shared_port
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
+from ftrain.launch.supervisor.start import with_own_address
 from ftrain.runtime.base.config.keys import groups
 from ftrain.runtime.base.config.resolve import resolve
 
@@ -64,12 +65,9 @@ def check_site_command(tokens: Sequence[str]) -> int:
     if fleet.congestion:
         with socket.socket() as sock:
             set_congestion(sock, fleet.congestion)
-    if not fleet.coordinator:
-        if found.parameters:
-            raise UsageError(
-                "--parameters needs a link to measure: give it to the site with --join"
-            )
-        fleet = replace(fleet, groups=1)
+    if found.parameters and not fleet.coordinator:
+        raise UsageError("--parameters needs a link to measure: give it to the site with --join")
+    fleet = with_own_address(fleet) if fleet.coordinator else replace(fleet, groups=1)
     for warning in exposure_warnings(fleet, secret):
         print(f"ftrain: {warning}", file=sys.stderr)
     with shared_port(fleet) as open_port:
@@ -77,7 +75,7 @@ def check_site_command(tokens: Sequence[str]) -> int:
         if not fleet.coordinator:
             asyncio.run(_answer_checks(fleet, bytes.fromhex(secret)))
             return 0
-        report = _check(config, bytes.fromhex(secret))
+        report = _check(fleet, _ranks(config), bytes.fromhex(secret))
     if report is None or report.problems:
         print("failed")
         return 1
@@ -180,9 +178,8 @@ async def _answer_checks(fleet: FleetConfig, secret: bytes) -> None:
         await server.wait_closed()
 
 
-def _check(config: FtrainConfig, secret: bytes) -> SiteReport | None:
+def _check(fleet: FleetConfig, ranks: int, secret: bytes) -> SiteReport | None:
     """Check this site and print the result; None if the first site has not answered."""
-    fleet, ranks = config.fleet, _ranks(config)
     parse_address(fleet.coordinator)  # raises for anything but host:port
     access = _access(fleet, checker_identity(), secret)
     print(f"checking this site against {fleet.coordinator}", flush=True)

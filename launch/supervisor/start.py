@@ -713,10 +713,15 @@ def _joining(config: FtrainConfig, script: Script) -> FleetConfig:
     fleet = config.fleet
     if secret_from_environment() is None:
         raise _no_fleet_secret(fleet)
-    host, bind = fleet.host, fleet.bind
-    if not (host or fleet.coordinator.startswith("/")) and is_loopback(bind):
-        host = bind = _own_address(fleet.coordinator, "--join")
-    return dataclasses.replace(fleet, run_id=fleet_run_id(config, script), host=host, bind=bind)
+    return dataclasses.replace(with_own_address(fleet), run_id=fleet_run_id(config, script))
+
+
+def with_own_address(fleet: FleetConfig) -> FleetConfig:
+    """A joining site that names no address uses the one on its way to the coordinator."""
+    if fleet.host or fleet.coordinator.startswith("/") or not is_loopback(fleet.bind):
+        return fleet
+    address = _own_address(fleet.coordinator, "--join")
+    return dataclasses.replace(fleet, host=address, bind=address)
 
 
 def _no_fleet_secret(fleet: FleetConfig) -> UsageError:
@@ -733,6 +738,8 @@ def _own_address(endpoint: str, option: str = "--rdzv-endpoint") -> str:
         return _LOOPBACK
     try:
         return source_address(host, port)
+    except UnicodeError:
+        raise UsageError(f"{option} {endpoint}: '{host}' is not a host name") from None
     except OSError as error:
         raise UsageError(
             f"{option} {endpoint} can't be reached from here ({error.strerror}): check the name, or"

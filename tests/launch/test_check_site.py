@@ -107,6 +107,7 @@ def test_a_first_site_that_is_not_there_fails_the_check(capsys, monkeypatch, clo
         ("--parameters 1B", "give it to the site with --join"),
         ("--sites 1", "'1' is no number of sites"),
         ("--join nowhere", "write host:port"),
+        ("--join no..name:1", "'no..name' is not a host name"),
         ("fleet.bind=0.0.0.0", "needs fleet.host"),
         ("fleet.congestion=none", "congestion control 'none' can't be used"),
         ("--cfg job", "--cfg belongs to ftrain launch"),

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from launching import Launch, launched, wait_for
+
+sys.path.append(str(Path(__file__).parents[1] / "comms"))
+
 from networks import benchmark
 
 pytestmark = pytest.mark.end_to_end
 
+FIREWALL = """
+table ip site {
+    chain input {
+        type filter hook input priority 0
+        iifname != lo tcp flags syn / syn,ack tcp dport != 7000 drop
+    }
+}
+"""
 SCRIPT = """
 import time, torch, ftrain
 model = torch.nn.Linear(4, 1)
@@ -25,31 +38,33 @@ for step, _ in session.steps():
 """
 
 
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
 def test_a_refused_site_joins_once_it_follows_the_advice(tmp_path, monkeypatch):
     monkeypatch.setenv("FTRAIN_SECRET", "0123456789abcdef" * 4)
     with benchmark("wan_net") as networks, networks.Wan(2) as wan:
         inside = [("ip", "netns", "exec", wan.namespace(site)) for site in range(2)]
         join = "--join", f"{wan.address(0)}:7000", "fleet.group=1"
-        own = [(f"fleet.bind={wan.address(site)}", "fleet.port=7000") for site in range(2)]
-        tokens = "--replica-groups", "1", *own[0], "fleet.silence_s=10"
+        # The second site's firewall admits one port.
+        subprocess.run([*inside[1], "nft", "-f", "-"], input=FIREWALL, text=True, check=True)
+        port = "fleet.port=7000"
+        tokens = "--replica-groups", "1", f"fleet.bind={wan.address(0)}", port, "fleet.silence_s=10"
         with launched(tmp_path, SCRIPT, *tokens, prefix=inside[0]) as first:
             wait_for((tmp_path / "trains-with-1").exists)
-            # With the defaults, its ranks listen on loopback.
             with Launch(tmp_path, *join, run_dir="second", prefix=inside[1]) as refused:
                 assert refused.wait() == 2
-            problem = "the first site can't reach the joining site at 127.0.0.1:"
+            problem = f"the first site can't reach the joining site at {wan.address(1)}:"
             assert problem in refused.shown
-            assert "set fleet.bind=0.0.0.0" in refused.shown
+            assert "ranks listen on random ports: set fleet.port=PORT" in refused.shown
             wait_for(lambda: problem in first.shown)
 
             command = [*inside[1], sys.executable, "-m", "ftrain.launch.cli", "check-site"]
             checked = subprocess.run(
-                [*command, *join, *own[1]], capture_output=True, text=True, check=False
+                [*command, *join, port], capture_output=True, text=True, check=False
             )
             assert checked.returncode == 0, checked.stdout + checked.stderr
             assert "replica group 1" not in first.shown
 
-            with Launch(tmp_path, *join, *own[1], run_dir="second", prefix=inside[1]) as second:
+            with Launch(tmp_path, *join, port, run_dir="second", prefix=inside[1]) as second:
                 wait_for((tmp_path / "trains-with-2").exists)
                 second.popen.terminate()
                 assert second.wait() == 75
