@@ -713,10 +713,10 @@ def _joining(config: FtrainConfig, script: Script) -> FleetConfig:
     fleet = config.fleet
     if secret_from_environment() is None:
         raise _no_fleet_secret(fleet)
-    return dataclasses.replace(with_own_address(fleet), run_id=fleet_run_id(config, script))
+    return dataclasses.replace(with_joining_address(fleet), run_id=fleet_run_id(config, script))
 
 
-def with_own_address(fleet: FleetConfig) -> FleetConfig:
+def with_joining_address(fleet: FleetConfig) -> FleetConfig:
     """A joining site that names no address uses the one on its way to the coordinator."""
     if fleet.host or fleet.coordinator.startswith("/") or not is_loopback(fleet.bind):
         return fleet
