@@ -4,8 +4,8 @@
 
     python benchmarks/allreduce.py [--ranks 2 3 4] [--mib 4 64 256] [--rounds 9]
 
-Float32 sums in place among processes of one host with one thread each, over TCP (every chunk
-checked against corruption at both ends; gloo checks none) and over shared memory; the arms take
+Float32 sums in place among processes of one host with one thread each, over TLS, plain TCP (every
+chunk checked against corruption at both ends; gloo checks none) and shared memory; the arms take
 turns, in every round.  Time is from the first rank's call to the last one's return; memory is what
 comes on top in an operation, so without buffers that a ring has from its beginning.
 
@@ -33,6 +33,7 @@ from summaries import condensed
 MIB = 1 << 20
 ARMS = (
     "gloo",
+    "ftrain, TLS",
     "ftrain, TCP",
     "ftrain, shared memory",
     "ftrain, TCP, restorable",
@@ -70,12 +71,15 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/g", rank=rank, world_size=ranks)
-    meetings = [RingRendezvous(Identity("bench", "rank", rank, arm), bytes(32)) for arm in range(2)]
+    meetings = [
+        RingRendezvous(Identity("bench", "rank", rank, arm), bytes(32), encrypt=arm == 2)
+        for arm in range(3)
+    ]
     pipe.send([meeting.place for meeting in meetings])
     places = pipe.recv()
-    tcp, shared = (
+    tcp, shared, tls = (
         meetings[n].join(1, [p[n] for p in places], RingSettings(share_memory=n == 1), timeout_s=30)
-        for n in range(2)
+        for n in range(3)
     )
     how = Arithmetic(Reduction.SUM, torch.float32)
     pool, sums = BufferPool(), (sum(range(ranks)), -ranks)
@@ -96,7 +100,7 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
         if arm == "gloo":
             dist.all_reduce(tensor)
         else:
-            (tcp if "TCP" in arm else shared).begin(work).wait(60)
+            (tcp if "TCP" in arm else tls if "TLS" in arm else shared).begin(work).wait(60)
         ended_s = time.monotonic()
         cores_s = time.process_time() - cores_s
         more_bytes = peak() - before_bytes
@@ -109,7 +113,7 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
             for end in (half.amin().item(), half.amax().item())
         )
         pipe.send((began_s, ended_s, cores_s, more_bytes, right))
-    for one in (tcp, shared, *meetings):
+    for one in (tcp, shared, tls, *meetings):
         one.close()
     dist.destroy_process_group()
 

@@ -6,8 +6,8 @@
 
 Two ranks sum float32 in place, each behind a shared port; the arms take turns, in every round.
 The slow link is a veth pair between network namespaces, with a token bucket at each end, so this
-needs root.  In the *busy* arms each rank's main thread runs small torch operations meanwhile, as a
-training loop does, and competes for the GIL.
+needs root.  In the *busy* arms each rank's main thread competes for the GIL meanwhile: with small
+torch operations, as a training loop does, or at worst with Python code that never releases it.
 """
 
 from __future__ import annotations
@@ -37,13 +37,17 @@ class Arm(NamedTuple):
     """One way to reduce."""
 
     connections: int
-    busy: bool
+    busy: str  # "torch", "Python" or ""
     encrypt: bool
+
+    def size(self, nbytes: int) -> int:
+        """The bytes that it reduces; the slowest arms take fewer."""
+        return nbytes // 8 if self.busy == "Python" else nbytes
 
 
 ARMS = [
     Arm(connections, busy, encrypt)
-    for connections, busy in ((1, False), (8, False), (1, True))
+    for connections, busy in ((1, ""), (8, ""), (1, "torch"), (1, "Python"))
     for encrypt in (False, True)
 ]
 
@@ -86,7 +90,8 @@ def serve(rank: int, pipe: Connection, namespace: str) -> None:
             began_s = time.monotonic()
             handle = rings[arm].begin(Work(Kind.ALL_REDUCE, tensor.numel(), 4, part, part, how))
             while arm.busy and not handle.over:
-                torch.mm(small, small).relu().sum()
+                if arm.busy == "torch":
+                    torch.mm(small, small).relu().sum()
             handle.wait(120)
             ended_s = time.monotonic()
             cores_s = time.process_time() - cores_s
@@ -141,7 +146,7 @@ def measure(
         tell([pipe.recv() for pipe in pipes])
     rows: dict[Arm, list[tuple[float, float]]] = {arm: [] for arm in ARMS}
     for arm in ARMS * (rounds + 1):
-        tell((arm, nbytes))
+        tell((arm, arm.size(nbytes)))
         for pipe in pipes:
             pipe.recv()
         tell("go")
@@ -156,7 +161,7 @@ def measure(
 
 
 def judged(rows: dict[Arm, list[tuple[float, float]]], link: str, nbytes: int) -> list[Record]:
-    """A record for each arm.  Each of two ranks sends ``nbytes``, and receives as many."""
+    """A record for each arm.  Each of two ranks sends and receives the tensor's size."""
     records = []
     for arm, each in rows.items():
         walls_s = [wall_s for wall_s, _ in each]
@@ -165,14 +170,15 @@ def judged(rows: dict[Arm, list[tuple[float, float]]], link: str, nbytes: int) -
         record["wall_s"] = median(walls_s)
         record["wall_ratio"] = record["wall_s"] / plain_s
         record["cores_s"] = median(cores_s for _, cores_s in each)
-        record["gbit_per_s"] = 8 * nbytes / record["wall_s"] / 1e9
+        record["gbit_per_s"] = 8 * arm.size(nbytes) / record["wall_s"] / 1e9
         records.append(record)
     return records
 
 
 COLUMNS: Columns = (
     ("link", lambda r: r["link"]),
-    ("connections", lambda r: f"{r['connections']}{', busy' * r['busy']}"),
+    ("connections", lambda r: str(r["connections"])),
+    ("busy with", lambda r: r["busy"]),
     ("", lambda r: "TLS" if r["encrypt"] else "plain"),
     ("wall", lambda r: f"{r['wall_s'] * 1e3:.0f} ms"),
     ("of plain", lambda r: f"{r['wall_ratio']:.2f}"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import select
 import socket
@@ -215,6 +216,8 @@ def unreachable(address: str, error: OSError | ProtocolError, timeout_s: float) 
     if isinstance(error, FtrainError):
         return type(error)(f"{address}: {error}")
     why = error.strerror or f"no answer within {timeout_s:g} s"
+    if error.errno and error.errno > 0:  # asyncio's text does not name the cause
+        why = os.strerror(error.errno)
     return PeerLostError(f"{address}: can't connect: {why}")
 
 

@@ -88,7 +88,7 @@ class Fleet:
         bind: the address on which to listen for other peers.
         host: the address at which other peers reach this one; by default that of ``bind``.
             Behind a port mapping it is ``name:port``.
-        port: a port that this host's peers share, which a ``SharedPort`` owns; 0: any free ports.
+        port: the ``fleet.port`` of the launch that runs this peer; 0: any free ports.
         encrypt: use TLS between hosts. It must be equal on all peers and the coordinator.
         state: the address at which this peer serves its state to joining members.
         rank, ranks: within the member. Several ranks have to call :meth:`meet`.

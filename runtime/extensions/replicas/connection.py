@@ -109,6 +109,8 @@ class FleetConnection:
         try:
             self._wait_for_view(note)
         except AuthenticationError as error:
+            if "fleet.encrypt" in str(error):
+                raise SessionError(str(error)) from None
             raise SessionError(  # a restart would not help
                 f"{error}; all groups of a fleet need the same FTRAIN_SECRET, fleet.run_id and "
                 f"{self.place.size_rule}"
