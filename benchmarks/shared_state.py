@@ -7,7 +7,8 @@
 Processes of one host with one thread each, which all call it at the same time; the newcomer
 receives in place.  Time is the newcomer's call, so it has everybody's digests in it: on a machine
 with fewer cores than processes these take turns.  "unchanged" is the call after it, in which
-nothing travels.  With ``--paced-mb`` above 0 the kernel lets each donor send so many MB/s.
+nothing travels.  With ``--paced-mb`` above 0 they use TLS, and the kernel lets each donor send
+so many MB/s.
 """
 
 from __future__ import annotations
@@ -39,12 +40,14 @@ def member(address: str, number: int, paced_mb: int, pipe: Connection) -> None:
     from ftrain.comms.fleet import peer_listener
     from ftrain.comms.fleet.fleet import Fleet
     from ftrain.comms.fleet.shared_state import Role, synchronise
+    from ftrain.comms.transport import access
 
     def paced(sock: socket.socket, option: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, paced_mb * 1_000_000)
 
     if paced_mb:
         peer_listener.limit_window = paced
+        access._own_listener = lambda address, deadline_s: None  # as if they were on other hosts
     torch.set_num_threads(1)
     fleet = Fleet(address, "bench", SECRET, number, 1)
     fleet.wait_for_view(60)
