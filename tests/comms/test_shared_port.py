@@ -156,6 +156,22 @@ def test_a_name_is_resolved_for_each_connection(monkeypatch):
             assert who(listener.address) == "0"
 
 
+def test_the_other_interfaces_have_the_same_port(monkeypatch):
+    monkeypatch.setattr("ftrain.comms.collectives.rendezvous._OTHERS_S", 20)
+    settings = RingSettings(share_memory=False, connections=2)
+    with open_port(HOST, "127.0.0.2") as (port, _), ExitStack() as stack:
+        meetings = [
+            RingRendezvous(access(node).identity, SECRET, ways=["127.0.0.2"], port=port)
+            for node in range(2)
+        ]
+        places = [stack.enter_context(closing(meeting)).place for meeting in meetings]
+        with ThreadPoolExecutor(2) as pool:
+            for ring in pool.map(lambda one: one.join(1, places, settings, timeout_s=20), meetings):
+                stack.enter_context(closing(ring))
+                reached = {sock.getpeername() for sock in ring._out.sockets()}
+                assert reached == {(HOST, port), ("127.0.0.2", port)}
+
+
 def test_a_rank_that_is_gone_is_blamed_although_its_port_answers():
     with open_port() as (port, _):
         one, gone = (RingRendezvous(access(n).identity, SECRET, port=port) for n in range(2))
