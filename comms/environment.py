@@ -285,7 +285,7 @@ def secret_from_environment() -> str | None:
     if len(text) < SECRET_CHARACTERS_MIN:
         raise ConfigError(
             f"{SECRET_VARIABLE} has {len(text)} characters: give at least {SECRET_CHARACTERS_MIN},"
-            " for example from `openssl rand -hex 16`"
+            " for example from `openssl rand -hex 32`"
         )
     return text.encode(errors="surrogateescape").hex()
 

@@ -265,7 +265,8 @@ class Fleet:
             self._changed.wait_for(lambda: self._view or self._error, timeout_s)
             self.raise_if_over()
             if not self._view:
-                why = self._link.trouble or "it waits for more members (fleet.groups_min)"
+                why = self._link.trouble or self._machine.why_waiting
+                why = why or "it waits for more members (fleet.groups_min)"
                 raise TimeoutError(
                     f"the fleet has not let this peer in within {timeout_s:g} s: {why}"
                 )

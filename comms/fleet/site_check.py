@@ -36,12 +36,12 @@ from ftrain.comms.fleet.site_advice import (
     outbound_problem,
     port_address,
 )
-from ftrain.comms.protocol.handshake import Identity
+from ftrain.comms.protocol.handshake import SITE_CHECK, Identity
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.transport.access import Access
 
-CHECKER_ROLE = "site check"
+CHECKER_ROLE = SITE_CHECK
 RATE_S = 3.0  # for each rate; TCP needs ten round trips and more to reach it
 _FAILURES = 2  # in a row, before a site is refused
 _RETRY_S = 0.5

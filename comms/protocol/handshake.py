@@ -59,6 +59,8 @@ _WHY_SECRET = 3
 _WHY_GARBAGE = 4
 _WHY_CLEARTEXT = 5
 _WHY_ENCRYPTED = 6
+_WHY_CHECKING = 7
+SITE_CHECK = "site check"  # the role of `ftrain check-site --join`, and the run id of both ends
 _SAME_ENCRYPTION = "give every site the same fleet.encrypt"
 _WORDS = {
     _WHY_VERSION: "it speaks another protocol version: install the same ftrain on every node",
@@ -67,9 +69,10 @@ _WORDS = {
     _WHY_GARBAGE: "it did not understand the greeting: check the address",
     _WHY_CLEARTEXT: f"it accepts only encrypted connections: {_SAME_ENCRYPTION}",
     _WHY_ENCRYPTED: f"it does not encrypt its connections: {_SAME_ENCRYPTION}",
+    _WHY_CHECKING: "it is `ftrain check-site`: end that with Ctrl-C, and launch the first site",
 }
 # A client in the first role does not know the run id yet, and learns it from the server's greeting.
-_LEARNS_RUN_ID = ({"rendezvous", "coordinator"}, {"site check", "fleet"})
+_LEARNS_RUN_ID = ({"rendezvous", "coordinator"}, {SITE_CHECK, "fleet"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +195,8 @@ class Handshake(ABC):
             return self._fail(_WHY_GARBAGE, RemoteProtocolError("the greeting is malformed"))
         learns = {peer.role, self._identity.role} in _LEARNS_RUN_ID
         if peer.run_id != self._identity.run_id and not learns:
-            return self._refuse(_WHY_RUN, f"the peer belongs to run {peer.run_id!r}, not to ours")
+            why = _WHY_CHECKING if self._identity.run_id == SITE_CHECK else _WHY_RUN
+            return self._refuse(why, f"the peer belongs to run {peer.run_id!r}, not to ours")
         if _message(_HELLO, body) == self._hello:
             return self._refuse(_WHY_SECRET, "the peer sent our own greeting back")
         if self._exchange is not None:

@@ -13,6 +13,7 @@ can own the same port.
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import secrets
@@ -78,9 +79,10 @@ def listen_as_coordinator(bind: str, port: int) -> socket.socket:
     try:
         return listen_local(_coordinator_socket_name(_numeric(bind), port))
     except OSError as error:
-        raise UsageError(
-            f"can't listen on {address}: {error.strerror}; choose another address or port"
-        ) from None
+        remedy = "choose another address or port"
+        if error.errno == errno.EADDRINUSE:
+            remedy = f"end the launch or the `ftrain check-site` that has it, or {remedy}"
+        raise UsageError(f"can't listen on {address}: {error.strerror}; {remedy}") from None
 
 
 def is_offer(local: socket.socket) -> bool:

@@ -35,7 +35,7 @@ from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.schema import DilocoConfig, FleetConfig, FtrainConfig
 from ftrain.launch.cli.site_estimates import Estimates
 from ftrain.launch.reporting.schedule import duration_text
-from ftrain.launch.supervisor.fleet_network import exposure_warnings, shared_port
+from ftrain.launch.supervisor.fleet_network import network_warnings, shared_port
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.start import with_joining_address
 from ftrain.runtime.base.config.keys import groups
@@ -68,7 +68,7 @@ def check_site_command(tokens: Sequence[str]) -> int:
     if found.parameters and not fleet.coordinator:
         raise UsageError("--parameters needs a link to measure: give it to the site with --join")
     fleet = with_joining_address(fleet) if fleet.coordinator else replace(fleet, groups=1)
-    for warning in exposure_warnings(fleet, secret):
+    for warning in network_warnings(fleet, secret):
         print(f"ftrain: {warning}", file=sys.stderr)
     with shared_port(fleet) as open_port:
         open_port()

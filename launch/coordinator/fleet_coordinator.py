@@ -60,6 +60,7 @@ def machine_of(job: FleetJob, state: bytes | None) -> FleetCoordinator:
     limits = Limits(
         silence_ticks=max(1, round(config.silence_s / TICK_S)),
         patient_ticks=max(1, round(config.idle_timeout_s / TICK_S)),
+        join_ticks=max(1, round(config.join_timeout_s / TICK_S)),
     )
     return FleetCoordinator(
         hard=hard,
@@ -68,6 +69,7 @@ def machine_of(job: FleetJob, state: bytes | None) -> FleetCoordinator:
         members_expected=config.groups,
         gather_ticks=round(config.gather_s / TICK_S),
         limits=limits,
+        founders=config.numbers,
     )
 
 

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from ftrain.comms.addresses import WILDCARDS, interface_address, split_host
+from ftrain.comms.addresses import WILDCARDS, interface_address, is_loopback, split_host
 from ftrain.comms.protocol.key_exchange import is_short
 from ftrain.comms.transport.shared_port import SharedPort
 from ftrain.configs.schema import FleetConfig
@@ -38,8 +38,20 @@ def shared_port(fleet: FleetConfig) -> Iterator[Callable[[], None]]:
         yield port.start
 
 
+def network_warnings(fleet: FleetConfig, secret: str | None) -> list[str]:
+    """All warnings about a launch's addresses.  ``secret`` is the user's, in hex digits."""
+    warnings = exposure_warnings(fleet, secret)
+    name, _ = split_host(fleet.host)
+    if fleet.numbers and name and is_loopback(fleet.bind) and not is_loopback(name):
+        warnings.append(
+            f"this host announces {fleet.host}, but listens only on {fleet.bind}: set"
+            " fleet.bind=0.0.0.0, unless a tunnel on this host forwards the port"
+        )
+    return warnings
+
+
 def exposure_warnings(fleet: FleetConfig, secret: str | None) -> list[str]:
-    """Warn of weak protection on a public address.  ``secret`` is the user's, in hex digits."""
+    """Warn of weak protection on a public address."""
     weak = secret is not None and is_short(bytes.fromhex(secret))
     if not fleet.numbers or (fleet.encrypt and not weak):
         return []

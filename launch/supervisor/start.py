@@ -76,7 +76,7 @@ from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.cores import core_notes
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
-from ftrain.launch.supervisor.fleet_network import exposure_warnings, shared_port
+from ftrain.launch.supervisor.fleet_network import network_warnings, shared_port
 from ftrain.launch.supervisor.found_job import (
     check_job,
     enter_job,
@@ -182,7 +182,7 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     _check_room(settings, max(1, config.fleet.groups))
     if not config.fleet.directory:  # else the fleet's launch has warned
         notes = [*core_notes(settings, max(1, config.fleet.groups))]
-        notes += exposure_warnings(config.fleet, secret_from_environment())
+        notes += network_warnings(config.fleet, secret_from_environment())
         request = dataclasses.replace(request, notes=(*request.notes, *notes))
     require_supported_size(settings)
     virtual_device(settings, settings.nproc_per_node - 1)  # raises if there are too few GPUs

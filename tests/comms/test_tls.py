@@ -26,7 +26,7 @@ from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import AuthenticationError, FtrainError, LocalProtocolError, PeerLostError
 from ftrain.comms.fleet.peer_listener import PeerListener
 from ftrain.comms.fleet.protocol.state_messages import StateAsk
-from ftrain.comms.protocol.handshake import ClientHandshake, Identity, ServerHandshake
+from ftrain.comms.protocol.handshake import SITE_CHECK, ClientHandshake, Identity, ServerHandshake
 from ftrain.comms.protocol.ring import Kind
 from ftrain.comms.transport.access import Access
 from ftrain.comms.transport.tls import is_buffered, server_context
@@ -255,6 +255,15 @@ def test_another_secret_and_another_service_are_named():
         handshake = ClientHandshake(access(1).identity, SECRET, os.urandom(32))
         with pytest.raises(PeerLostError, match="another service answers there"):
             authenticate(near, handshake, time.monotonic() + 5, encrypt=True)
+
+
+def test_a_launch_that_finds_a_site_check_is_told_so():
+    checking = Access(Identity(SITE_CHECK, "fleet", -1, 0), SECRET)
+    with (
+        closing(PeerListener(checking, print, 5)) as listener,
+        pytest.raises(AuthenticationError, match="it is `ftrain check-site`: end that"),
+    ):
+        access(1).open(listener.address, time.monotonic() + 5)
 
 
 def test_a_listener_on_this_host_is_reached_without_tcp():

@@ -1,4 +1,4 @@
-"""The settings of a fleet's port, and the warnings about a public address."""
+"""The settings of a fleet's port and coordinator, and the warnings about its addresses."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ import socket
 import pytest
 
 from ftrain.comms.errors import ConfigError
+from ftrain.comms.fleet.protocol.messages import Order, PeerStatus
+from ftrain.comms.protocol.place import Place
+from ftrain.launch.common.fleet_job import FleetJob
+from ftrain.launch.coordinator.fleet_coordinator import machine_of
 from ftrain.launch.supervisor import fleet_network
-from ftrain.launch.supervisor.fleet_network import exposure_warnings, shared_port
+from ftrain.launch.supervisor.fleet_network import exposure_warnings, network_warnings, shared_port
 from ftrain.runtime.base.config.resolve import resolve
 
 SHORT, LONG = b"password".hex(), (b"x" * 32).hex()
@@ -39,6 +43,20 @@ def test_weak_protection_on_a_public_address_gets_a_warning(overrides, public, m
     for warnings, cause in ((short, "FTRAIN_SECRET is short"), (plain, "fleet.encrypt=false")):
         expected = [f"{cause}, and {public} is a public address"] if public else []
         assert [warning.split(": ")[0] for warning in warnings] == expected
+
+
+@pytest.mark.parametrize(
+    ("overrides", "warns"),
+    [
+        ("fleet.host=10.0.0.1", True),
+        ("fleet.host=10.0.0.1 fleet.bind=0.0.0.0", False),
+        ("fleet.host=localhost:41234", False),
+        ("", False),
+    ],
+)
+def test_a_host_that_announces_more_than_it_listens_on_gets_a_warning(overrides, warns):
+    warnings = network_warnings(fleet("fleet.groups=1", "fleet.port=1", *overrides.split()), LONG)
+    assert ["set fleet.bind=0.0.0.0" in warning for warning in warnings] == [True] * warns
 
 
 def test_a_name_that_is_unknown_counts_as_public(monkeypatch):
@@ -74,3 +92,15 @@ def test_only_the_outermost_launch_of_a_fleet_opens_the_port(overrides):
         settings = fleet(*overrides.split(), f"fleet.port={taken.getsockname()[1]}")
         with shared_port(settings) as start:
             assert start() is None
+
+
+def test_a_launchs_coordinator_makes_an_early_joiner_wait_for_its_own_groups():
+    settings = fleet("fleet.groups=1", "fleet.group=3")
+    job = FleetJob(run_id="r", secret="s", directory="", width=1, config=settings, began_s=0.0)
+    machine = machine_of(job, None)
+    orders = []
+    for peer in (0, 3):
+        machine.connected(peer, 1)
+        machine.receive(PeerStatus(peer, 1, 1, Place(peer, 1, "", "", "")))
+        orders.append(dict(machine.ready().messages)[0].order)
+    assert orders == [Order.WAIT, Order.PREPARE]

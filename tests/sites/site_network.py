@@ -57,6 +57,11 @@ table ip mapping {{
 }}
 """
 CUT = "table ip cut { chain forward { type filter hook forward priority filter; policy drop; }; }"
+UNMAPPED = """
+table ip unmapped {
+    chain forward { type filter hook forward priority filter; ct status dnat drop; }
+}
+"""
 
 _ALL_PROTOCOLS = 3
 _SO_RCVBUFFORCE = 33
@@ -132,6 +137,13 @@ class Network:
         nft(self.internet, CUT)
         yield
         nft(self.internet, "delete table ip cut")
+
+    @contextmanager
+    def unmapped(self):
+        """Meanwhile the port mapping is down. The second site's own connections work."""
+        nft(self._gateway, UNMAPPED)
+        yield
+        nft(self._gateway, "delete table ip unmapped")
 
     def socket(self, *kind):
         """A new socket on the internet."""

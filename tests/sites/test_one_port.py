@@ -54,6 +54,20 @@ def test_a_kill_a_lost_link_and_a_new_address(tmp_path, replicas, connections):
         assert_private(run, capture)
 
 
+@pytest.mark.waits
+def test_a_site_waits_out_an_outage_of_its_port_mapping(tmp_path):
+    with run_on_two_sites(tmp_path, "sync", "fleet.silence_s=2", steps=900) as run:
+        run.start()
+        with run.network.unmapped():
+            wait_for(lambda: "can't join yet" in run.sites[0].shown, 150)
+            wait_for(lambda: "has not let this peer in" in "".join(s.shown for s in run.sites), 150)
+        run.train(GROUPS)
+        run.finish()
+        shown = "".join(site.shown for site in run.sites)
+        assert re.search(rf"let this peer in.*can't connect to \S+:{MAPPED_PORT}", shown)
+        assert "restart 2 of" not in shown
+
+
 def refused(run, *tokens, **options):
     """What a site shows that may not join."""
     own = f"fleet.bind={run.network.hosts[2].address}", "fleet.join_timeout_s=20"

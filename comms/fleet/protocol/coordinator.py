@@ -25,14 +25,16 @@ While nothing changes it hears only link counters, and says nothing.  Theory of 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from enum import Enum
 
 from ftrain.comms.fleet.protocol.directives import FleetOutbox
+from ftrain.comms.fleet.protocol.join_retries import JoinRetries
 from ftrain.comms.fleet.protocol.link_faults import LinkFaults, SilentLinks
 from ftrain.comms.fleet.protocol.messages import (
     AHEAD_MAX,
+    Farewell,
     FleetHard,
     LinkCounters,
     Member,
@@ -76,6 +78,7 @@ _CHANGE_ORDERS = {
     Phase.HOLDING: Order.HOLD,
     Phase.HALTING: Order.HALT,
 }
+_FOUNDERS = "a replica group of the coordinator's launch, which may have the newest state"
 
 
 class FleetCoordinator:
@@ -85,6 +88,8 @@ class FleetCoordinator:
         hard: what an earlier coordinator of the fleet stored.
         members_min: with fewer no operation begins.
         members_expected: so many are waited for (``gather_ticks`` at most) before the first view.
+        founders: the groups of the coordinator's launch, if any.  Only they count as expected, and
+            the fleet does not begin without one: it would adopt an older state from a joiner.
 
     Receives :class:`PeerStatus` and :meth:`link_counters`; sends :class:`FleetDirective` to peer
     numbers; its effects are :class:`Announce`.
@@ -99,12 +104,14 @@ class FleetCoordinator:
         members_expected: int = 1,
         gather_ticks: int = 100,
         limits: Limits | None = None,
+        founders: Collection[int] = (),
     ) -> None:
         self._hard = hard or FleetHard()
         self._stored = hard
         self._width = width
         self._members_min = members_min
         self._members_expected = members_expected
+        self._founders = frozenset(founders)
         self._gather_ticks = gather_ticks
         self._limits = limits or Limits()
         self._router = RingRouter(self._limits.retry_ticks)
@@ -114,13 +121,15 @@ class FleetCoordinator:
         self._ticks = 0  # in this phase
         self._stuck_ticks = 0
         self._gathered = 0  # members that wait for the first view
+        self._gathered_expected = 0  # those among them that count as expected
+        self._join_retries = JoinRetries(self._limits.change_ticks, self._limits.join_ticks)
         self._late_ticks: dict[Member, int] = {}
         self._unheeded = False  # something came that :meth:`ready` has to look at
         self._sets: dict[int, frozenset[Member]] = {}  # by view
         self._link_faults = LinkFaults(self._peers, width)
         self._silent_links = SilentLinks(self._peers, width, self._limits.silence_ticks)
         self._slow_links = SlowLinks(width)
-        self._outbox = FleetOutbox(self._peers, width, members_min, self._is_in)
+        self._outbox = FleetOutbox(self._peers, width, members_min, self._is_in, self._why_waiting)
         self._halted_for = ""
         self._effects: list[object] = []
 
@@ -145,6 +154,8 @@ class FleetCoordinator:
             return [Wait("groups", what, routine=gathering and self._ticks < self._gather_ticks)]
         if not gathering:
             return []
+        if not (there := self._gathered_expected):
+            return [Wait("groups", _FOUNDERS, routine=self._ticks < self._gather_ticks)]
         what = f"all {self._members_expected} replica groups, with {there} present"
         left_s = (self._gather_ticks - self._ticks) * tick_s
         return [Wait("groups", what, left_s, "fleet.gather_s", routine=True)]
@@ -159,6 +170,7 @@ class FleetCoordinator:
         members = self._hard.view.members
         self._stuck_ticks += any(s.stall is Stall.STUCK for s in self._peers.of(members))
         self._router.tick()
+        self._join_retries.tick()
         self._silent_links.tick(members)
         self._effects += map(Announce, self._slow_links.notices(self._hard.view))
         self._remove_late()
@@ -275,12 +287,27 @@ class FleetCoordinator:
     def _gathering(self) -> None:
         joiners = self._joiners()
         self._gathered = len(joiners)
+        expected = sum(map(self._is_expected, joiners))
+        if expected and not self._gathered_expected and self._founders:
+            self._ticks = 0  # the time to gather begins now
+            self._outbox.add_all()  # the others' reason to wait has changed
+        self._gathered_expected = expected
         late = self._ticks >= self._gather_ticks
-        enough = self._members_min if late else max(self._members_min, self._members_expected)
-        if len(joiners) >= enough:
+        enough = 1 if late else self._members_expected
+        if expected >= enough and len(joiners) >= self._members_min:
             self._prepare(joiners)
         elif not joiners:
             self._ticks = 0
+
+    def _is_expected(self, joiner: Member) -> bool:
+        return not self._founders or joiner.member in self._founders
+
+    def _why_waiting(self, joiner: Member) -> str:
+        if why := self._join_retries.why(joiner):
+            return why
+        if self._phase is Phase.GATHERING and self._founders and not self._gathered_expected:
+            return f"it waits for {_FOUNDERS}"
+        return ""
 
     def _steady(self) -> None:
         members = self._hard.view.members
@@ -422,15 +449,38 @@ class FleetCoordinator:
             self._router.end_attempt()
         if reorders and not detour:
             self._router.abandon(self._next.numbers)
-        # A refused joiner has to come back as a new incarnation.
-        for joiner in broken or (joiners if late and not detour else ()):
-            for peer in self._peers.numbers(joiner):
-                why = "it could not be connected with the others: it has to join again"
-                self._peers.give_up(peer, joiner.incarnation, why)
+        if broken:
+            self._refuse_joiners(broken)
+        elif late and not detour and self._limits.join_ticks:
+            self._postpone_joiners(joiners, unconnected)
+        elif late and not detour:
+            self._refuse_joiners(joiners)
         self._next = View()
         self._hard = replace(self._hard, number=self._hard.number + 1)
         self._enter(Phase.STEADY if self._hard.view.number else Phase.GATHERING)
         return True
+
+    def _refuse_joiners(self, joiners: Sequence[Member]) -> None:
+        """A refused joiner has to come back as a new incarnation."""
+        for joiner in joiners:
+            for peer in self._peers.numbers(joiner):
+                why = "it could not be connected with the others: it has to join again"
+                self._peers.give_up(peer, joiner.incarnation, why)
+
+    def _postpone_joiners(self, joiners: Sequence[Member], unconnected: Sequence[Link]) -> None:
+        """The joiners at the failed links try again later, and the others at once without them."""
+        members = {member.member: member for member in self._next.members}
+        across = {a: members[b] for link in unconnected for a, b in (link, link[::-1])}
+        suspects = [one for one in joiners if one.member in across] or joiners
+        for joiner in [one for one in suspects if one.member not in self._founders] or suspects:
+            why = "it can't connect with the other groups in time: check their network"
+            if other := across.get(joiner.member):
+                why = self._link_faults.explain(joiner, other, self._next.number)
+            if not self._join_retries.why(joiner):
+                self._say("warning", f"replica group {joiner.member} can't join yet: {why}")
+            if not self._join_retries.failed(joiner, why):
+                for peer in self._peers.numbers(joiner):
+                    self._peers.give_up(peer, joiner.incarnation, why, Farewell.UNFIT)
 
     def _halt(self, why: str) -> None:
         self._hard = replace(self._hard, number=self._hard.number + 1, halting=True)
@@ -533,7 +583,10 @@ class FleetCoordinator:
             for member in self._peers.complete()
             if member.incarnation > newest.get(member.member, -1) and not self._peers.leaves(member)
         ]
-        return tuple(member for member in found if self._fits(member, found[0]))
+        # A joiner that came before the founders does not decide which settings are right.
+        first = next(filter(self._is_expected, found), None)
+        fitting = [member for member in found if self._fits(member, first or member)]
+        return tuple(filter(self._join_retries.is_due, fitting))
 
     def _fits(self, joiner: Member, first: Member) -> bool:
         """Refuse a joiner whose settings differ from the fleet's (if empty, from ``first``'s)."""

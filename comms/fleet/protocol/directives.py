@@ -25,8 +25,14 @@ class FleetOutbox:
     """Tracks which peers are owed a directive, and builds it from the newest state."""
 
     def __init__(
-        self, peers: Peers, width: int, members_min: int, is_in: Callable[[Member, View], bool]
+        self,
+        peers: Peers,
+        width: int,
+        members_min: int,
+        is_in: Callable[[Member, View], bool],
+        why_waiting: Callable[[Member], str] = lambda member: "",
     ) -> None:
+        self._why_waiting = why_waiting
         self._peers = peers
         self._width = width
         self._members_min = members_min
@@ -87,7 +93,7 @@ class FleetOutbox:
             number = max(hard.number, status.number)  # it must not take this for stale
             base = replace(base, farewell=self._peers.farewell(status.peer))
             return replace(base, order=Order.LEAVE, number=number, reason=reason)
-        return base
+        return replace(base, reason=self._why_waiting(member))
 
     def _in_ring(
         self, base: FleetDirective, order: Order, view: View, status: PeerStatus

@@ -112,14 +112,18 @@ class LinkFaults:
             ranked = sorted(link, key=lambda number: (failed_links[number], places[number]))
             stays, goes = (members[places[number]] for number in ranked)
             if self._peers.present((stays,)):
-                why = (
-                    f"it can't connect with replica group {stays.member}"
-                    f"{self._cause((stays, goes), views[0])}: check their network, and that each"
-                    " site admits inbound TCP connections to its fleet.port"
-                )
+                why = self.explain(goes, stays, views[0])
                 for peer in self._peers.numbers(goes):
                     self._peers.give_up(peer, goes.incarnation, why)
         return self._peers.present(members)
+
+    def explain(self, member: Member, other: Member, view: int) -> str:
+        """The message for ``member`` after it and ``other`` failed to connect in a view."""
+        return (
+            f"it can't connect with replica group {other.member}"
+            f"{self._cause((other, member), view)}: check their network, and that each site admits"
+            " inbound TCP connections to its fleet.port"
+        )
 
     def _cause(self, ends: tuple[Member, Member], view: int) -> str:
         """What one end has reported of its failure to connect to the other, in parentheses."""

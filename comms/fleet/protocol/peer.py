@@ -124,6 +124,7 @@ class FleetPeer:
         self._wanted: FleetDirective | None = None
         self._busy: object = None  # the effect that has not been answered
         self._over = False
+        self.why_waiting = ""  # to be let in, if the coordinator has said
         self._effects: list[object] = []
 
     @property
@@ -169,6 +170,8 @@ class FleetPeer:
             self._change(pong=message.ping)
         if message.number > self._status.number:
             self._begin_change(message)
+        if message.order is Order.WAIT:
+            self.why_waiting = message.reason
         self._wanted = message
         self._pursue()
 

@@ -109,7 +109,7 @@ class FleetConnection:
         try:
             self._wait_for_view(note)
         except AuthenticationError as error:
-            if "fleet.encrypt" in str(error):
+            if "fleet.encrypt" in str(error) or "check-site" in str(error):  # it says all
                 raise SessionError(str(error)) from None
             raise SessionError(  # a restart would not help
                 f"{error}; all groups of a fleet need the same FTRAIN_SECRET, fleet.run_id and "
