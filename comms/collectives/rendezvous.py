@@ -351,7 +351,8 @@ class RingRendezvous:
                 if self._closed:
                     raise PeerLostError("the ring rendezvous was closed here")
                 if left_s <= 0:
-                    raise _unreached(left, "it did not come in time")
+                    own, _ = split_route(self.place.address)
+                    raise _unreached(left, f"it did not come in time to {own}")
                 self._changed.wait(left_s)
             return self._arrived.pop(key)
 

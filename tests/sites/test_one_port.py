@@ -64,7 +64,7 @@ def test_a_site_waits_out_an_outage_of_its_port_mapping(tmp_path):
         run.train(GROUPS)
         run.finish()
         shown = "".join(site.shown for site in run.sites)
-        assert re.search(rf"let this peer in.*can't connect to \S+:{MAPPED_PORT}", shown)
+        assert re.search(rf"let this peer in.*can't connect with .* to \S+:{MAPPED_PORT}", shown)
         assert "restart 2 of" not in shown
 
 

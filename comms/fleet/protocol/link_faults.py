@@ -134,7 +134,7 @@ class LinkFaults:
             for lost in status.lost
             if not lost.reached and lost.number == view and lost.peer // self._width in numbers
         ]
-        # The end that connects knows the address.  The other one only knows that nobody came.
+        # The end that connects knows the cause.  The other one only knows that nobody came.
         return max(reports, key=lambda text: "can't connect" in text, default="")
 
 
