@@ -64,12 +64,7 @@ class ProbeListener:
             self._sources[peer.node, peer.incarnation] = source_of(sock)
             if len(self._sources) > _SOURCES_MAX:
                 del self._sources[next(iter(self._sources))]
-        sock.settimeout(GREETING_S)
-        header = b""
-        while len(header) < HEADER_BYTES:
-            if not (part := sock.recv(HEADER_BYTES - len(header))):
-                return
-            header += part
+        header = connection.receive_exactly(HEADER_BYTES)
         head = HeadReceiver(agreement.receive_key).open(header)
         if head.word is FrameKind.PROBE:
             take_probe(sock, min(head.value, PROBE_BYTES_MAX), PROBE_S_MAX)

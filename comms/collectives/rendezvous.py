@@ -44,7 +44,7 @@ from ftrain.comms.protocol.chunk_frames import (
     HeadSender,
 )
 from ftrain.comms.protocol.handshake import Agreement, Identity
-from ftrain.comms.protocol.place import Place
+from ftrain.comms.protocol.place import Place, port_address
 from ftrain.comms.protocol.ring import OpId
 from ftrain.comms.syscalls import (
     F_ADD_SEALS,
@@ -55,8 +55,7 @@ from ftrain.comms.syscalls import (
     memfd_create,
 )
 from ftrain.comms.transport.access import Access
-from ftrain.comms.transport.listener import GREETING_S, Connection, Listener
-from ftrain.comms.transport.shared_port import split_route
+from ftrain.comms.transport.listener import Connection, Listener
 
 _ARRIVED_MAX = 256  # lanes that nobody has asked for yet; the oldest is dropped for a newer one
 _ARRIVED_FEW = 16  # more than a change needs: then those that have hung up are dropped
@@ -306,7 +305,7 @@ class RingRendezvous:
         except (OSError, UnicodeError, UsageError, ProtocolError) as error:
             why = getattr(error, "strerror", None) or str(error)
             why = "no answer in time" if isinstance(error, TimeoutError) else why
-            shown, _ = split_route(where.lstrip("\0"))
+            shown = port_address(where.lstrip("\0"))
             raise _unreached(right, f"can't connect to {shown}: {why}") from None
 
     # ------------------------------------------------------------ the left neighbour
@@ -351,7 +350,7 @@ class RingRendezvous:
                 if self._closed:
                     raise PeerLostError("the ring rendezvous was closed here")
                 if left_s <= 0:
-                    own, _ = split_route(self.place.address)
+                    own = port_address(self.place.address)
                     raise _unreached(left, f"it did not come in time to {own}")
                 self._changed.wait(left_s)
             return self._arrived.pop(key)
@@ -371,7 +370,7 @@ class RingRendezvous:
         sock = connection.sock
         fds: list[int] = []
         try:
-            header = _receive_header(sock, fds, time.monotonic() + GREETING_S)
+            header = connection.receive_exactly(HEADER_BYTES, fds)
             sock.setblocking(True)
             head = HeadReceiver(agreement.receive_key).open(header)
             if head.word is FrameKind.PROBE:
@@ -446,20 +445,3 @@ def _sealed(fds: Sequence[int]) -> bool:
         return all(fcntl.fcntl(fd, F_GET_SEALS) & _SEALS == _SEALS for fd in fds)
     except OSError:
         return False
-
-
-def _receive_header(sock: socket.socket, fds: list[int], deadline_s: float) -> bytes:
-    """A header; the descriptors that came with it are put into ``fds``."""
-    data = b""
-    while len(data) < HEADER_BYTES:
-        sock.settimeout(max(0.001, deadline_s - time.monotonic()))
-        if sock.family == socket.AF_UNIX:
-            flags = socket.MSG_CMSG_CLOEXEC
-            part, found, _, _ = socket.recv_fds(sock, HEADER_BYTES - len(data), 2, flags)
-            fds.extend(found)
-        else:
-            part = sock.recv(HEADER_BYTES - len(data))
-        if not part:
-            raise PeerLostError("it closed the connection")
-        data += part
-    return data

@@ -30,8 +30,9 @@ from ftrain.comms.fleet.protocol.messages import (
 )
 from ftrain.comms.fleet.protocol.plausible import fault_of_counters, fault_of_status
 from ftrain.comms.fleet.protocol.topology import Better, Topology, better_order
-from ftrain.comms.fleet.site_check import CHECKER_ROLE, SiteChecks
+from ftrain.comms.fleet.site_check import SiteChecks
 from ftrain.comms.membership.protocol.effects import Announce
+from ftrain.comms.protocol.handshake import SITE_CHECK
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.transport.tls import server_context
 from ftrain.comms.wire import BAD_INPUT
@@ -139,7 +140,7 @@ class FleetServer:
 
     async def _serve(self, channel: Channel) -> None:
         peer = channel.peer
-        if peer.role == CHECKER_ROLE and self._sites is not None:
+        if peer.role == SITE_CHECK and self._sites is not None:
             await self._sites.answer(channel)
         if peer.role != "rank" or peer.node < 0:
             return

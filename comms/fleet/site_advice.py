@@ -6,18 +6,14 @@ import ipaddress
 
 from ftrain.comms.addresses import is_loopback
 from ftrain.comms.fleet.protocol.messages import Obstacle
+from ftrain.comms.protocol.place import port_address, route_of
 
 _FIRST, _JOINING = "the first site", "the joining site"
 
 
-def port_address(address: str) -> str:
-    """The ``host:port`` of a listener's address."""
-    return address.partition("/")[0]
-
-
 def lasting_address(address: str) -> str:
     """The part of a rank's address that a restart keeps: the host, and the port if it is shared."""
-    return port_address(address) if "/" in address else _split(address)[0]
+    return port_address(address) if route_of(address) else _split(address)[0]
 
 
 def inbound_problem(address: str, obstacle: Obstacle, source: str = "") -> str:
@@ -69,7 +65,7 @@ def _problem(site: str, address: str, obstacle: Obstacle, mapping: str) -> str:
         mapping = ""
     elif obstacle is Obstacle.UNKNOWN_NAME:
         remedy = "set fleet.host to an IP address, or to a name that the other sites know"
-    elif "/" not in address:
+    elif not route_of(address):
         remedy = (
             "ranks listen on random ports: set fleet.port=PORT, and open that TCP port for inbound"
             " connections"

@@ -34,14 +34,12 @@ from ftrain.comms.fleet.site_advice import (
     inbound_problem,
     lasting_address,
     outbound_problem,
-    port_address,
 )
 from ftrain.comms.protocol.handshake import SITE_CHECK, Identity
 from ftrain.comms.protocol.messages import Notice
-from ftrain.comms.protocol.place import Place
+from ftrain.comms.protocol.place import Place, port_address
 from ftrain.comms.transport.access import Access
 
-CHECKER_ROLE = SITE_CHECK
 RATE_S = 3.0  # for each rate; TCP needs ten round trips and more to reach it
 _FAILURES = 2  # in a row, before a site is refused
 _RETRY_S = 0.5
@@ -248,7 +246,7 @@ def rate_text(bytes_per_s: float) -> str:
 
 def checker_identity() -> Identity:
     """A new identity for :func:`check_site`, which any run's coordinator accepts."""
-    return Identity(CHECKER_ROLE, CHECKER_ROLE, 0, secrets.randbits(62))
+    return Identity(SITE_CHECK, SITE_CHECK, 0, secrets.randbits(62))
 
 
 async def check_site(

@@ -19,3 +19,13 @@ class Place:
     local: str
     state: str = ""  # the address where it gives its state to newcomers; "": nowhere
     ways: tuple[str, ...] = ()  # the addresses at its other interfaces
+
+
+def port_address(address: str) -> str:
+    """The ``host:port`` of a listener's address."""
+    return address.partition("/")[0]
+
+
+def route_of(address: str) -> str:
+    """The route of a listener behind a shared port; empty if it has a port of its own."""
+    return address.partition("/")[2]

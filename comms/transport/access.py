@@ -15,7 +15,8 @@ from ftrain.comms.addresses import WILDCARDS, format_address, parse_address, spl
 from ftrain.comms.channel_blocking import BlockingChannel, authenticate, unreachable
 from ftrain.comms.errors import ProtocolError
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Agreement, ClientHandshake, Identity
-from ftrain.comms.transport.shared_port import route_prefix, route_socket_name, split_route
+from ftrain.comms.protocol.place import port_address, route_of
+from ftrain.comms.transport.shared_port import route_prefix, route_socket_name
 
 _CREDENTIALS = struct.Struct("=iII")  # SO_PEERCRED: process, user and group
 _PAUSE_S = 0.02
@@ -54,12 +55,12 @@ class Access:
 
         Raises OSError, and the handshake's errors.
         """
-        port_address, route = split_route(address)
+        target = parse_address(port_address(address))
         left_s = max(0.001, deadline_s - time.monotonic())
         with ExitStack() as undo:
-            sock = undo.enter_context(socket.create_connection(parse_address(port_address), left_s))
+            sock = undo.enter_context(socket.create_connection(target, left_s))
             tune(sock)
-            sock.sendall(route_prefix(route))
+            sock.sendall(route_prefix(route_of(address)))
             opened = authenticate(sock, self._handshake(), deadline_s, encrypt=self.encrypt)
             undo.pop_all()
         return opened
@@ -84,7 +85,7 @@ class Access:
                 channel = BlockingChannel(sock, agreement, timeout_s)
                 undo.pop_all()
         except (OSError, ProtocolError) as error:
-            raise unreachable(split_route(address)[0], error, timeout_s) from None
+            raise unreachable(port_address(address), error, timeout_s) from None
         return channel
 
     def _greet_locally(
@@ -108,8 +109,7 @@ def announced_address(bind: str, host: str, port: int) -> str:
 
 def local_name(address: str) -> str:
     """The name of the unix socket on which the listener with this address also listens."""
-    _, route = split_route(address)
-    if route:
+    if route := route_of(address):
         return route_socket_name(route)
     return f"ftrain-local-{hashlib.sha256(address.encode()).hexdigest()[:32]}"
 

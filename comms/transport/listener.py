@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from ftrain.comms.addresses import format_address, is_loopback, listen_tcp, tune
 from ftrain.comms.channel_blocking import authenticate
-from ftrain.comms.errors import FtrainError, UsageError
+from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Agreement, ServerHandshake
 from ftrain.comms.transport.access import Access, local_name
 from ftrain.comms.transport.shared_port import (
@@ -43,6 +43,24 @@ class Connection:
         """Take the socket over: the listener no longer closes it."""
         with self.lock:
             self.kept = True
+
+    def receive_exactly(self, nbytes: int, fds: list[int] | None = None) -> bytes:
+        """A peer's first message; a local one's descriptors go into ``fds``.  Raises OSError."""
+        sock = self.sock
+        deadline_s = time.monotonic() + GREETING_S
+        data = b""
+        while len(data) < nbytes:
+            sock.settimeout(max(0.001, deadline_s - time.monotonic()))
+            if fds is not None and sock.family == socket.AF_UNIX:
+                flags = socket.MSG_CMSG_CLOEXEC
+                part, found, _, _ = socket.recv_fds(sock, nbytes - len(data), 2, flags)
+                fds.extend(found)
+            else:
+                part = sock.recv(nbytes - len(data))
+            if not part:
+                raise PeerLostError("it closed the connection")
+            data += part
+        return data
 
 
 class Listener:

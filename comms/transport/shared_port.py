@@ -47,12 +47,6 @@ def new_route() -> str:
     return secrets.token_hex(_ROUTE_BYTES)
 
 
-def split_route(address: str) -> tuple[str, str]:
-    """The ``host:port`` of an address, and its route; empty if it has none."""
-    port_address, _, route = address.partition("/")
-    return port_address, route
-
-
 def route_prefix(route: str) -> bytes:
     """What a client sends first."""
     return f"ftrain/{route}".encode() if route else b""

@@ -24,12 +24,12 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.fleet.protocol.messages import Direction, SiteReport
 from ftrain.comms.fleet.site_check import (
-    CHECKER_ROLE,
     SiteChecks,
     check_site,
     checker_identity,
     rate_text,
 )
+from ftrain.comms.protocol.handshake import SITE_CHECK
 from ftrain.comms.transport.access import Access
 from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.schema import DilocoConfig, FleetConfig, FtrainConfig
@@ -155,7 +155,7 @@ def _access(fleet: FleetConfig, identity: Identity, secret: bytes) -> Access:
 
 async def _answer_checks(fleet: FleetConfig, secret: bytes) -> None:
     """Stand in for the first site's launch, until a stop signal."""
-    access = _access(fleet, Identity(CHECKER_ROLE, "fleet", -1, 0), secret)
+    access = _access(fleet, Identity(SITE_CHECK, "fleet", -1, 0), secret)
     stopped = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
@@ -167,7 +167,7 @@ async def _answer_checks(fleet: FleetConfig, secret: bytes) -> None:
     sites = SiteChecks(access, lambda notice: print(notice.text, flush=True), fleet.congestion)
 
     async def answer(channel: Channel) -> None:
-        if channel.peer.role == CHECKER_ROLE:
+        if channel.peer.role == SITE_CHECK:
             await sites.answer(channel)
 
     with closing(sites):

@@ -25,10 +25,11 @@ from ftrain.comms.fleet.protocol.state_messages import StateAsk
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.fleet.shared_state import synchronise
 from ftrain.comms.protocol.handshake import ClientHandshake, Identity
+from ftrain.comms.protocol.place import port_address, route_of
 from ftrain.comms.transport import access as access_module
 from ftrain.comms.transport import shared_port
 from ftrain.comms.transport.access import Access, announced_address
-from ftrain.comms.transport.shared_port import SharedPort, listen_as_coordinator, split_route
+from ftrain.comms.transport.shared_port import SharedPort, listen_as_coordinator
 from ftrain.comms.transport.strangers import Strangers
 from ftrain.comms.transport.tls import TlsHandshake
 
@@ -79,7 +80,7 @@ def who(address):
 def test_listeners_come_and_go_behind_one_port():
     with open_port() as (port, _), named(0, port) as first:
         with named(1, port) as second:
-            assert {split_route(one.address)[0] for one in (first, second)} == {f"{HOST}:{port}"}
+            assert {port_address(one.address) for one in (first, second)} == {f"{HOST}:{port}"}
             assert [who(one.address) for one in (first, second)] == ["0", "1"]
         with pytest.raises(PeerLostError, match=f"^{HOST}:{port}: "):
             who(second.address)
@@ -273,7 +274,7 @@ def test_strangers_are_bounded_and_leave_the_fleet_alone(monkeypatch, capfd):
     rng = random.Random(1)
     hello = TlsHandshake(ClientHandshake(access(9).identity, b"x" * 32, bytes(32))).start()
     with two_sites() as (fleets, coordinator, port, _), ExitStack() as stack:
-        route = shared_port.route_prefix(split_route(fleets[0].place.address)[1])
+        route = shared_port.route_prefix(route_of(fleets[0].place.address))
         openings = (b"", b"ftr", hello[:40], hello, route, route + hello[:9], route + hello)
         view, notices = fleets[0].view, len(coordinator.notices)
         descriptors, threads, _ = resources(os.getpid())
@@ -304,7 +305,7 @@ def test_silent_and_slow_strangers_are_dropped_after_the_timeout(target, monkeyp
     set_timeouts(monkeypatch, 0.5)
     hello = TlsHandshake(ClientHandshake(access(9).identity, SECRET, bytes(32))).start()
     with open_port() as (port, _), named(0, port) as listener:
-        route = shared_port.route_prefix(split_route(listener.address)[1])
+        route = shared_port.route_prefix(route_of(listener.address))
         first = {"port": b"", "coordinator": hello[:30], "rank": route + hello[:30]}[target]
         rest = hello[30:130] if first else route
         with closing_coordinator(Coordinator(listen_as_coordinator(HOST, port))):
@@ -334,7 +335,7 @@ def test_no_descriptor_queues_up_for_a_listener_that_is_stopped(monkeypatch):
 def test_closing_ends_every_thread():
     before = threading.active_count()
     with open_port() as (port, _), named(0, port) as listener:
-        route = shared_port.route_prefix(split_route(listener.address)[1])
+        route = shared_port.route_prefix(route_of(listener.address))
         socks = [stranger(port, route)]
         socks.append(access(9).connect(listener.address, 10))
     assert threading.active_count() <= before

@@ -27,7 +27,7 @@ from ftrain.comms.fleet.protocol.messages import (
     Verdict,
 )
 from ftrain.comms.fleet.protocol.rounds import steps
-from ftrain.comms.protocol.place import Place
+from ftrain.comms.protocol.place import Place, port_address
 
 NUMBER_MAX = 2**31 - 1  # of a view; one a second lasts for 68 years
 _COUNT_MAX = 2**62 - 1
@@ -144,7 +144,7 @@ def _fault_of_places(places: Sequence[Place]) -> str:
             return "a place's text is too long"
         if not (0 <= place.node < 2**31 and -(2**63) <= place.incarnation < 2**63):
             return "a place has an impossible number"
-        host, _, port = place.address.partition("/")[0].rpartition(":")
+        host, _, port = port_address(place.address).rpartition(":")
         if place.address and not (host and port.isdecimal() and int(port) < 65536):
             return "an address is none"
         if len(place.ways) > _WAYS_MAX or any(len(way) > _TEXT_CHARS_MAX for way in place.ways):
