@@ -156,12 +156,15 @@ class Fleet:
         self._machine = self._new_machine(terms, launch)
         self._link = FleetLink(
             self._machine,
-            self.access,
+            identity,
+            secret,
             find=coordinator if callable(coordinator) else finder(coordinator),
             perform=self._perform,
             on_tick=self._watch,
             refused=self._end,
             tick_s=self._settings.tick_s,
+            encrypt=encrypt,
+            from_inside=self.access.from_inside,
         )
         if self._group_peers is None:
             self._link.start()

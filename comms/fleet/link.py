@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from ftrain.comms.channel import Channel, connect
+from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import (
     AuthenticationError,
@@ -20,7 +20,6 @@ from ftrain.comms.errors import (
 from ftrain.comms.fleet.protocol.messages import FleetDirective, MeasureLink
 from ftrain.comms.fleet.protocol.peer import FleetPeer
 from ftrain.comms.fleet.protocol.plausible import fault_of_directive
-from ftrain.comms.transport.access import Access
 
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.3
 _CONNECT_S = 3.0  # for four round trips
@@ -51,25 +50,30 @@ class FleetLink:
     """Runs a :class:`FleetPeer` in one thread, which also calls ``perform`` and ``on_tick``.
 
     ``find`` returns the coordinator's current address.  ``refused`` is called when the coordinator
-    does not admit this process at all.
+    does not admit this process at all.  ``encrypt`` and ``from_inside``: see :class:`Access`.
     """
 
     def __init__(
         self,
         machine: FleetPeer,
-        access: Access,
+        identity: Identity,
+        secret: bytes,
         *,
         find: Callable[[], Awaitable[str]],
         perform: Callable[[object], None],
         on_tick: Callable[[], None],
         refused: Callable[[FtrainError], None],
         tick_s: float,
+        encrypt: bool = True,
+        from_inside: Callable[[str], str] = lambda address: address,
     ) -> None:
         self.machine = machine
         self.trouble = ""  # why there is no connection
         self.outage_reporter: OutageReporter | None = None
         self._connected_s = time.monotonic()  # when there last was one
-        self._access = access
+        self._identity, self._secret = identity, secret
+        self._encrypt = encrypt
+        self._from_inside = from_inside
         self._was_admitted = False
         self._perform = perform
         self._find, self._on_tick, self._refused = find, on_tick, refused
@@ -190,13 +194,12 @@ class FleetLink:
             talk.result()
 
     async def _talk(self, address: str) -> None:
-        access = self._access
         channel = await connect(
-            access.from_inside(address),
-            access.identity,
-            access.secret,
+            self._from_inside(address),
+            self._identity,
+            self._secret,
             timeout_s=_CONNECT_S,
-            encrypt=access.encrypt,
+            encrypt=self._encrypt,
         )
         self._was_admitted = True
         async with channel:

@@ -33,8 +33,6 @@ class FleetPlace:
     store: str = ""  # host:port of the group's store; "" for a single rank
     bind: str = "127.0.0.1"
     host: str = ""  # under which others reach this rank; "": as bind
-    port: int = 0  # that the host's ranks share; 0: any free ports
-    encrypt: bool = True
     launch: str = ""  # equal in all lives of the rank
     ways: tuple[str, ...] = ()  # addresses of this host's other interfaces
     connections: int = 1  # to the next member on another host
@@ -43,6 +41,8 @@ class FleetPlace:
     patient: bool = True  # it waits for as long as other groups are missing
     telemetry_fd: int = -1  # the page that gets the traffic counters
     size_setting: str = ""  # that lets the groups differ in size, if this one has it
+    port: int = 0  # that the host's ranks share; 0: any free ports
+    encrypt: bool = True
 
     @property
     def size_rule(self) -> str:
