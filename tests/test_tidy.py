@@ -19,7 +19,8 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 import ftrain
-from ftrain._compat import MOVED, current_name
+from ftrain._compat import current_name
+from ftrain._compat.paths import MOVED
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -452,6 +453,7 @@ def sources() -> list[Source]:
     """Every Python file of the repository, parsed once."""
     paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
     paths += (ROOT / "ftrain").glob("*.py")
+    paths += (ROOT / "ftrain/_compat").glob("*.py")
     return [Source(path.relative_to(ROOT).as_posix(), path.read_text()) for path in sorted(paths)]
 
 

@@ -1,19 +1,4 @@
-"""Keeps the import paths of released versions working after code has moved.
-
-:class:`MovedModules` serves a released module that no longer has a file.  A module that has lost
-names, or a package that has lost modules, ends with ``__getattr__ = moved_names(__name__)``.  The
-old name always yields the same object as the new one.  ftrain itself uses the new paths only.
-"""
-
-from __future__ import annotations
-
-import importlib
-import os
-import sys
-from collections.abc import Callable
-from importlib.machinery import ModuleSpec
-from types import CodeType, ModuleType
-from typing import Any
+"""Where the released modules, classes and functions are today."""
 
 # (released package, its successor) -> the modules and packages that moved under their own names.
 _NEW_PARENTS = {
@@ -75,6 +60,8 @@ PREFIXES = {
     for name in names.split()
 } | {
     "comms.fleet.whereabouts": "comms.fleet.leader_file",
+    "comms.membership._compat": "_compat.last_version",
+    "launch.reporting._compat": "_compat.reporting",
     "runtime.budget.observer": "runtime.step.observers.budget",
     "runtime.check": "runtime.extensions.checks.restart",
     "runtime.compiler.shapes": "runtime.state.compiled_shapes",
@@ -120,7 +107,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.protocol.orders": ("comms.fleet.protocol.notices",),
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
-    "comms.membership.protocol.saving": ("comms.membership._compat",),
+    "comms.membership.protocol.saving": ("_compat.last_version",),
     "comms.process": ("comms.syscalls", "comms.host_memory"),
     "comms.protocol.chunk_frames": ("comms.protocol.chunk_frames",),
     "comms.protocol.flush": ("comms.membership.protocol.flush",),
@@ -130,7 +117,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.protocol.saving": (
         "comms.membership.protocol.saving",
         "comms.membership.protocol.flush",
-        "comms.membership._compat",
+        "_compat.last_version",
     ),
     "comms.protocol.seats": ("comms.membership.protocol.node_ranks",),
     "launch.advice": ("launch.coordinator.checkpoint_interval",),
@@ -158,12 +145,12 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.rank_main": ("launch.worker.rank_main", "launch.worker.program"),
     "launch.rank_watch": ("launch.agent.rank_monitor",),
     "launch.ranks": ("launch.agent.ranks",),
-    "launch.report": ("launch.reporting.report", "launch.reporting._compat"),
+    "launch.report": ("launch.reporting.report", "_compat.reporting"),
     "launch.reporting.status": ("launch.reporting.local_nodes",),
     "launch.restarts": ("launch.supervisor.processes",),
-    "launch.saved": ("launch.reporting.status", "launch.reporting._compat"),
+    "launch.saved": ("launch.reporting.status", "_compat.reporting"),
     "launch.start": ("launch.supervisor.start",),
-    "launch.state": ("launch.coordinator.state", "launch.reporting._compat"),
+    "launch.state": ("launch.coordinator.state", "_compat.reporting"),
     "launch.status": ("launch.reporting.status", "launch.reporting.local_nodes"),
     "launch.stores": ("launch.worker.tcp_store",),
     "launch.uplink": ("launch.agent.coordinator_client",),
@@ -270,70 +257,3 @@ RENAMED: dict[str, str] = {
     "sentence": "translate_error",
     "take_seats": "assign_node_ranks",
 }
-
-
-def current_name(released: str) -> str:
-    """The present name of a module or package that has moved as a whole; otherwise ""."""
-    prefix = rest = released.removeprefix("ftrain.")
-    while prefix and prefix not in PREFIXES:
-        prefix = prefix.rpartition(".")[0]
-    new = f"ftrain.{PREFIXES[prefix]}{rest[len(prefix) :]}" if prefix else ""
-    return new if new and (_exists(new, ".py") or _exists(new, "/__init__.py")) else ""
-
-
-def _exists(module: str, suffix: str) -> bool:
-    return os.path.exists(os.path.join(os.path.dirname(__file__), *module.split(".")[1:]) + suffix)
-
-
-def moved_names(released: str) -> Callable[[str], Any]:
-    """A module ``__getattr__`` that finds the names of ``released`` where they are now."""
-
-    def find(name: str) -> Any:
-        if not name.startswith("__"):
-            if current_name(f"{released}.{name}"):
-                return importlib.import_module(f"{released}.{name}")
-            for module in _modules_of(released):
-                for candidate in (RENAMED.get(name, name), name):
-                    if candidate in vars(module):
-                        return vars(module)[candidate]
-        raise AttributeError(f"module {released!r} has no attribute {name!r}")
-
-    return find
-
-
-def _modules_of(released: str) -> list[ModuleType]:
-    current = current_name(released).removeprefix("ftrain.")
-    names = current, *MOVED.get(current or released.removeprefix("ftrain."), ())
-    return [importlib.import_module(f"ftrain.{name}") for name in names if name]
-
-
-class MovedModules:
-    """Finder and loader for released modules without a file; last in ``sys.meta_path``."""
-
-    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        """The spec of a moved module; None for any other name."""
-        package, _, rest = name.partition(".")
-        if package != "ftrain" or not ((new := current_name(name)) or rest in MOVED):
-            return None
-        # A moved package gets an empty path, so that its files are not loaded a second time.
-        is_package = bool(new) and not _exists(new, ".py")
-        return ModuleSpec(name, self, origin=__file__, is_package=is_package)  # type: ignore[arg-type]
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Let the import system create an empty module."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        """Put a moved module in its place, or else forward its names, for ``import *`` too."""
-        released, current = module.__name__, current_name(module.__name__)
-        if current and not hasattr(module, "__path__"):
-            sys.modules[released] = importlib.import_module(current)
-            return
-        names = {n for new in _modules_of(released) for n in vars(new) if n[0] != "_"}
-        names |= {old for old, new in RENAMED.items() if new in names}
-        vars(module).update(__getattr__=moved_names(released), __all__=sorted(names))
-
-    def get_code(self, name: str) -> CodeType:
-        """What ``python -m`` runs for a moved module."""
-        new = current_name(name) or "ftrain." + MOVED[name.removeprefix("ftrain.")][0]
-        source = f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)"
-        return compile(source, __file__, "exec")
