@@ -8,13 +8,13 @@ from __future__ import annotations
 import dataclasses
 from enum import Enum
 from functools import cache
+from types import ModuleType
 from typing import Any, get_args, get_type_hints
 
 import msgspec
 
 from ftrain.comms import packing
 from ftrain.comms.errors import LocalProtocolError, RemoteProtocolError
-from ftrain.comms.fleet.protocol import messages as fleet_messages
 from ftrain.comms.protocol import diagnosis_messages, messages
 
 _types: dict[str, type] = {}
@@ -43,6 +43,12 @@ def register(*types: type) -> None:
                 f"two messages are called {cls.__name__}: in {taken.__module__} and"
                 f" {cls.__module__}"
             )
+
+
+def register_module(module: ModuleType) -> None:
+    """Register every dataclass that the module defines or imports."""
+    classes = (value for value in vars(module).values() if isinstance(value, type))
+    register(*filter(dataclasses.is_dataclass, classes))
 
 
 def encode(message: object) -> bytes:
@@ -132,11 +138,6 @@ def _same_shape(raw: Any, value: Any) -> bool:
     return False
 
 
-register(
-    *(
-        cls
-        for module in (messages, diagnosis_messages, fleet_messages, packing)
-        for cls in vars(module).values()
-        if dataclasses.is_dataclass(cls) and isinstance(cls, type)
-    )
-)
+register_module(messages)
+register_module(diagnosis_messages)
+register_module(packing)

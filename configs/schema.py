@@ -18,6 +18,15 @@ NEW_KEYS = {
 NEW_FAULT_KINDS = {"smp": "snapshot_manager", "worker_server": "fork_server"}
 _STORED_FAULT_KINDS = {new: old for old, new in NEW_FAULT_KINDS.items()}
 
+# What launch.disabled_features may name. A test compares this with the ranks' list of features.
+OPTIONAL_FEATURES = (
+    *("argument_errors", "cached", "compile_caches", "debugger", "diagnosis", "disk_space"),
+    *("fingerprints", "late_imports", "launcher_guard", "nan_origin", "overflows"),
+    *("overhead_budget", "resize_check", "resize_warning", "restart_check", "shared_memory"),
+    *("skip_init", "spikes", "step_counter", "trackers", "trainer_files", "unsaved_values"),
+    *("warm_spares", "worker_signals"),
+)
+
 
 def public_name(name: str) -> str:
     """What the manual calls a stored key or fault kind."""

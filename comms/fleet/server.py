@@ -31,9 +31,9 @@ from ftrain.comms.fleet.protocol.messages import (
 from ftrain.comms.fleet.protocol.plausible import fault_of_counters, fault_of_status
 from ftrain.comms.fleet.protocol.topology import Better, Topology, better_order
 from ftrain.comms.fleet.site_check import SiteChecks
-from ftrain.comms.membership.protocol.effects import Announce
 from ftrain.comms.protocol.handshake import SITE_CHECK
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.protocol.ready import Announce
 from ftrain.comms.transport.tls import server_context
 from ftrain.comms.wire import BAD_INPUT
 

@@ -11,6 +11,8 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
+from ftrain.comms.protocol.messages import Notice
+
 Address = Hashable
 """Where a message goes: a node number, or a role such as ``"coordinator"``."""
 
@@ -29,6 +31,13 @@ class Ready(Generic[HardT]):
 
     def __bool__(self) -> bool:
         return self.hard_state is not None or bool(self.messages) or bool(self.effects)
+
+
+@dataclass(frozen=True, slots=True)
+class Announce:
+    """An effect: tell whoever watches the job or the fleet."""
+
+    notice: Notice
 
 
 class Machine(Protocol[HardT]):

@@ -9,6 +9,9 @@ from dataclasses import dataclass, replace
 
 from ftrain.comms.protocol.messages import Transfer, TransferKind
 
+# A link between two snapshot managers counts as cut once a restore has waited this long for it.
+CUT_S = 20.0
+
 _SAMPLE_EVERY_S = 0.5
 _MEASURE_S = 2.0  # before a rate is reported
 _LONG_S = 5.0  # transfers that take less are not reported

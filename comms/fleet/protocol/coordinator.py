@@ -55,9 +55,8 @@ from ftrain.comms.fleet.protocol.plausible import NUMBER_MAX, ahead
 from ftrain.comms.fleet.protocol.routing import Link, RingRouter
 from ftrain.comms.fleet.protocol.slow_links import SlowLinks
 from ftrain.comms.fleet.protocol.verdicts import decide, first_of
-from ftrain.comms.membership.protocol.effects import Announce
 from ftrain.comms.protocol.messages import Notice
-from ftrain.comms.protocol.ready import Ready
+from ftrain.comms.protocol.ready import Announce, Ready
 from ftrain.comms.protocol.waits import Wait
 
 

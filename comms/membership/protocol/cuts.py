@@ -13,8 +13,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from ftrain.comms.membership.protocol.roster import Roster
+from ftrain.comms.protocol.waits import CUT_S as CUT_S
 
-CUT_S = 20.0
 RETRY_S = 300.0  # between two starts across a link that stays cut
 
 

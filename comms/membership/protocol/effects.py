@@ -16,7 +16,6 @@ from ftrain.comms.protocol.messages import (
     LostStage,
     NodePlace,
     NodeReport,
-    Notice,
     Park,
     Phases,
     RankFailure,
@@ -24,6 +23,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
     WriteTask,
 )
+from ftrain.comms.protocol.ready import Announce as Announce
 
 # ---------------------------------------------------------------- of Membership (coordinator)
 
@@ -198,13 +198,6 @@ class Incident:
     def new_epoch(self) -> int:
         """The epoch that runs now."""
         return self.formation.epoch
-
-
-@dataclass(frozen=True, slots=True)
-class Announce:
-    """Tell whoever watches the job."""
-
-    notice: Notice
 
 
 @dataclass(frozen=True, slots=True)

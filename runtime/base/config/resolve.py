@@ -22,6 +22,7 @@ from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.paths import require_expanded, require_local_path
 from ftrain.configs.schema import (
+    OPTIONAL_FEATURES,
     FaultConfig,
     FaultsConfig,
     FleetConfig,
@@ -38,7 +39,6 @@ from ftrain.runtime.base.config.keys import is_override as is_override
 from ftrain.runtime.base.config.option_values import count_ranks, expand_short_forms
 from ftrain.runtime.base.config.sources import UserConfig
 from ftrain.runtime.base.config.values import converted, escaped, unit_hint
-from ftrain.runtime.base.patching.catalog import OPTIONAL
 
 _CREDENTIALS = re.compile(r"(?<=://)[^\s'\"]*@")
 _WEB_URL = re.compile(r"https?://[^\s'\"]+")
@@ -390,12 +390,12 @@ def _check_ranges(config: FtrainConfig) -> None:
 def _without_disabled_features(config: FtrainConfig) -> FtrainConfig:
     """Expand ``all``, and set the keys from which agents and coordinators learn of a feature."""
     key, names = "launch.disabled_features", config.launch.disabled_features
-    if unknown := next((name for name in names if name not in ("all", *OPTIONAL)), None):
+    if unknown := next((name for name in names if name not in ("all", *OPTIONAL_FEATURES)), None):
         raise ConfigError(
-            f"{key} has no '{unknown}'{nearest(unknown, tuple(OPTIONAL))}: the optional features"
-            f" are {', '.join(sorted(OPTIONAL))}, or all"
+            f"{key} has no '{unknown}'{nearest(unknown, OPTIONAL_FEATURES)}: the optional features"
+            f" are {', '.join(OPTIONAL_FEATURES)}, or all"
         )
-    off = tuple(sorted(OPTIONAL)) if "all" in names else names
+    off = OPTIONAL_FEATURES if "all" in names else names
     for name, setting, is_set in (
         ("spikes", "numerics=rewind", config.numerics.rewinds_max),
         ("restart_check", "recovery.check=stop", config.recovery.check == "stop"),
