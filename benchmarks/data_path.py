@@ -43,7 +43,6 @@ from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.storage.files import LocalFile, page_buffer
-from ftrain.comms.membership.protocol.effects import PlanHandover
 from ftrain.comms.protocol.messages import (
     NodePlace,
     NodeReport,
@@ -56,6 +55,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.membership.effects import PlanHandover
 from ftrain.runtime.step.restore.peers import Donors
 from ftrain.runtime.step.restore.restorer import Found, Restoration, Source, file_readers
 from ftrain.snapshot.client import SnapshotClient

@@ -14,8 +14,6 @@ from dataclasses import dataclass
 from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.driver import Driver
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.effects import FinishCaptures, ForkRanks, KillRanks
-from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol import pacing
 from ftrain.comms.protocol.diagnosis_messages import StepTimes, TelemetryReport
 from ftrain.comms.protocol.messages import (
@@ -32,6 +30,8 @@ from ftrain.comms.protocol.messages import (
     StoreOpened,
     VersionId,
 )
+from ftrain.recovery.protocol.membership.effects import FinishCaptures, ForkRanks, KillRanks
+from ftrain.recovery.protocol.membership.node import NodeMember
 
 TICK_S = 0.1  # as in the agent
 Inventory = Callable[[int, VersionId], tuple[tuple[Held, ...], tuple[HeldParity, ...]]]

@@ -27,14 +27,14 @@ from ftrain.checkpoint.protocol.commit import Committed, VersionCommit
 from ftrain.checkpoint.protocol.rank_sets import key_of
 from ftrain.comms import wire
 from ftrain.comms.driver import Driver
-from ftrain.comms.membership.protocol import effects
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol import messages
 from ftrain.comms.protocol.frames import HEADER_BYTES
 from ftrain.comms.protocol.messages import Held, HeldParity, Sealed, Share, VersionId
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.donors import needed_donors
+from ftrain.recovery.protocol.membership import effects
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.planner import Memory
 from ftrain.snapshot.protocol import protection
 from ftrain.snapshot.protocol.messages import Standing

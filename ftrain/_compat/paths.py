@@ -13,7 +13,7 @@ _NEW_PARENTS = {
         "directory files lazy_files listing lock publisher read_errors retention striping sweep "
         "versions"
     ),
-    ("comms.protocol", "comms.membership.protocol"): "directives effects node roster transitions",
+    ("comms.protocol", "recovery.protocol.membership"): "directives effects node roster transitions",
     ("launch", "launch.agent"): "output reaper",
     ("launch", "launch.cli"): "doctor inject prune reproducibility transfer",
     ("launch", "launch.common"): (
@@ -60,6 +60,8 @@ PREFIXES = {
     for name in names.split()
 } | {
     "comms.fleet.whereabouts": "comms.fleet.leader_file",
+    "comms.membership": "recovery.protocol.membership",
+    "comms.membership.protocol": "recovery.protocol.membership",
     "comms.membership._compat": "_compat.last_version",
     "launch.reporting._compat": "_compat.reporting",
     "runtime.budget.observer": "runtime.step.observers.budget",
@@ -107,19 +109,19 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.protocol.orders": ("comms.fleet.protocol.notices",),
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
-    "comms.membership.protocol.saving": ("_compat.last_version",),
+    "recovery.protocol.membership.saving": ("_compat.last_version",),
     "comms.process": ("comms.syscalls", "comms.host_memory"),
     "comms.protocol.chunk_frames": ("comms.protocol.chunk_frames",),
-    "comms.protocol.flush": ("comms.membership.protocol.flush",),
-    "comms.protocol.membership": ("comms.membership.protocol.membership",),
-    "comms.protocol.records": ("comms.membership.protocol.records",),
+    "comms.protocol.flush": ("recovery.protocol.membership.flush",),
+    "comms.protocol.membership": ("recovery.protocol.membership.membership",),
+    "comms.protocol.records": ("recovery.protocol.membership.records",),
     "comms.protocol.ring": ("comms.protocol.ring",),
     "comms.protocol.saving": (
-        "comms.membership.protocol.saving",
-        "comms.membership.protocol.flush",
+        "recovery.protocol.membership.saving",
+        "recovery.protocol.membership.flush",
         "_compat.last_version",
     ),
-    "comms.protocol.seats": ("comms.membership.protocol.node_ranks",),
+    "comms.protocol.seats": ("recovery.protocol.membership.node_ranks",),
     "launch.advice": ("launch.coordinator.checkpoint_interval",),
     "launch.agent": ("launch.agent.node_agent",),
     "launch.checkpoints": ("launch.cli.checkpoints",),

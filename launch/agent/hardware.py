@@ -10,10 +10,10 @@ from typing import Generic, TypeVar
 
 from ftrain.comms.background import FileQueue
 from ftrain.comms.environment import inherited_environment
-from ftrain.comms.membership.protocol.node import Phase
 from ftrain.comms.protocol.messages import HardwareFinding
 from ftrain.launch.common.hardware import INFINIBAND, GpuReader, read_ports
 from ftrain.recovery.protocol.hardware import GpuState, PortState, gpus_of_job
+from ftrain.recovery.protocol.membership.node import Phase
 
 _EVERY_S = 10.0
 _IDLE_EVERY_S = 60.0  # each reading opens the GPUs, which is in the way of a reset

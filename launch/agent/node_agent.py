@@ -21,22 +21,6 @@ from ftrain.comms.driver import Driver
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.host_memory import host_memory
 from ftrain.comms.job import JobSpec, is_current, job_file_name, read_job
-from ftrain.comms.membership.protocol.effects import (
-    AbortRanks,
-    CheckHealth,
-    Exit,
-    FinishCaptures,
-    FlushVersion,
-    ForkRanks,
-    HoldRanks,
-    KeepStandby,
-    KillRanks,
-    ReleaseRanks,
-    UpdatePeers,
-)
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_SAVED
-from ftrain.comms.membership.protocol.roster import AT_REST
 from ftrain.comms.process import STOP_SIGNALS, allow_many_descriptors, die_with_parent
 from ftrain.comms.protocol.messages import HardwareFinding
 from ftrain.comms.protocol.pacing import report_interval_s
@@ -58,6 +42,22 @@ from ftrain.launch.common.host_names import own_name, with_hosts
 from ftrain.launch.common.parity_groups import rack_of
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.recovery.node_file import NodeFile, write_node_file
+from ftrain.recovery.protocol.membership.effects import (
+    AbortRanks,
+    CheckHealth,
+    Exit,
+    FinishCaptures,
+    FlushVersion,
+    ForkRanks,
+    HoldRanks,
+    KeepStandby,
+    KillRanks,
+    ReleaseRanks,
+    UpdatePeers,
+)
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
+from ftrain.recovery.protocol.membership.roster import AT_REST
 
 TICK_S = 0.1
 _STOP_RANKS_S = 10.0  # then the last save begins although ranks are left

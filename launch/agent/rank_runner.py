@@ -14,17 +14,6 @@ from ftrain.comms.driver import Driver
 from ftrain.comms.environment import CONTEXT_VARIABLE
 from ftrain.comms.job import JobSpec
 from ftrain.comms.local import close_all
-from ftrain.comms.membership.protocol.effects import (
-    AbortRanks,
-    ForkRanks,
-    HoldRanks,
-    KeepStandby,
-    KillRanks,
-    ReleaseRanks,
-    UpdatePeers,
-)
-from ftrain.comms.membership.protocol.node import NodeMember, Phase
-from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -78,6 +67,17 @@ from ftrain.launch.worker.agent_link import (
 )
 from ftrain.launch.worker.messages import FDS_PER_RANK, Forked, ForkRequest, RankSpec
 from ftrain.launch.worker.rank_main import RankError
+from ftrain.recovery.protocol.membership.effects import (
+    AbortRanks,
+    ForkRanks,
+    HoldRanks,
+    KeepStandby,
+    KillRanks,
+    ReleaseRanks,
+    UpdatePeers,
+)
+from ftrain.recovery.protocol.membership.node import NodeMember, Phase
+from ftrain.recovery.protocol.membership.replay import Decision
 
 _FIRST_STEP_POLL_S = 0.005
 _HOLD_SETTLES_S = 0.005  # a rank that has not seen PAUSE by then has not reached a boundary

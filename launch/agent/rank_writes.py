@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol.messages import Repair, VersionId
 from ftrain.comms.telemetry import Phase, Word
 from ftrain.launch.agent.ranks import RankGroup
+from ftrain.recovery.protocol.membership.node import NodeMember
 
 POLL_S = 0.1
 

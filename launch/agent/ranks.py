@@ -14,8 +14,6 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fingerprints import read_result
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.effects import FlushVersion
-from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
 from ftrain.comms.process import OomKills, describe_exit, oom_kills
 from ftrain.comms.protocol.error_classes import (
     ErrorClass,
@@ -43,6 +41,8 @@ from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.worker.rank_main import RankError, read_error_file
 from ftrain.recovery.node_file import NodeRank
+from ftrain.recovery.protocol.membership.effects import FlushVersion
+from ftrain.recovery.protocol.membership.roster import GPU_KINDS, is_consequence
 from ftrain.recovery.protocol.restart_check import combined
 from ftrain.snapshot.protocol.schedule import NEVER
 

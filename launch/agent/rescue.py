@@ -25,8 +25,6 @@ from ftrain.comms.background import off_loop
 from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.errors import FtrainError, IncompleteError, StateError
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.effects import Handover, PlanHandover
-from ftrain.comms.membership.protocol.saving import next_launch
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, TransferKind, VersionId
 from ftrain.comms.protocol.waits import TransferMeter, Wait, stall_limit
 from ftrain.launch.common.events import WaitEvent
@@ -34,6 +32,8 @@ from ftrain.launch.common.restorable import restorable
 from ftrain.launch.common.waits import WaitFile, WaitTracker
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.membership.effects import Handover, PlanHandover
+from ftrain.recovery.protocol.membership.saving import next_launch
 from ftrain.snapshot.protocol.messages import Flush, FlushProgress, FlushRefused
 from ftrain.snapshot.protocol.rescue import (
     RESCUE_S_MAX,

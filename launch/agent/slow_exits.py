@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Collection, Sequence
 
 from ftrain.comms.driver import Driver
-from ftrain.comms.membership.protocol.node import NodeMember, Phase
 from ftrain.launch.agent.gpu_memory import GpuMemory
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.common.exits import POLL_S, ExitProgress, is_dumping_core
+from ftrain.recovery.protocol.membership.node import NodeMember, Phase
 
 _SLOW_S = 1.0
 _SHOWN_S = 2.0  # a longer wait for killed ranks is shown

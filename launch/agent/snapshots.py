@@ -16,11 +16,6 @@ from typing import Any
 from ftrain.comms.background import FileQueue
 from ftrain.comms.driver import Driver
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.effects import (
-    FinishCaptures,
-    FlushVersion,
-)
-from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol.messages import (
     Held,
     HeldParity,
@@ -40,6 +35,11 @@ from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
 from ftrain.launch.agent.timeouts import Timeouts
 from ftrain.launch.agent.transfers import NodeTransfers
+from ftrain.recovery.protocol.membership.effects import (
+    FinishCaptures,
+    FlushVersion,
+)
+from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.snapshot.protocol import messages as smp
 
 _MANAGER_S_MAX = 5.0  # a request goes on without a snapshot manager that is idle for this long

@@ -13,7 +13,7 @@ from contextlib import suppress
 from ftrain.comms.channel import Identity, connect
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.node import NodeMember
+from ftrain.recovery.protocol.membership.node import NodeMember
 
 _EVERY_S = 1.0
 _ANSWER_S = 3.0

@@ -11,12 +11,12 @@ from pathlib import Path
 from types import FrameType
 
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.membership.protocol.roster import name_some
 from ftrain.configs.schema import public_name
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.injection.faults import parse_fault
 from ftrain.recovery.injection.injector import inject_now
+from ftrain.recovery.protocol.membership.roster import name_some
 
 
 def inject(run_dir: str, words: Sequence[str]) -> int:

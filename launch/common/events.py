@@ -18,7 +18,6 @@ from msgspec import Struct, field
 
 from ftrain.checkpoint.interval import Interval
 from ftrain.comms.events import EventLog, read_events
-from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import (
     Formation,
     HardwareFinding,
@@ -30,6 +29,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.lapses import Lapse
+from ftrain.recovery.protocol.membership.replay import Decision
 from ftrain.recovery.protocol.resize_effect import ResizeEffect
 
 EVENTS_FILE = "events.jsonl"

@@ -13,7 +13,6 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.environment import etcd_password_from_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.protocol.key_exchange import is_short
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.store.base import STATE_BYTES_MAX, CoordinatorStore
@@ -22,6 +21,7 @@ from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import StoreConfig
 from ftrain.launch.common.fleet_store import etcd_options
 from ftrain.launch.common.joining import join_request
+from ftrain.recovery.protocol.membership.records import MembershipHard
 
 _JSON_BYTES_MAX = 256 * STATE_BYTES_MAX
 

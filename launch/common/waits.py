@@ -18,13 +18,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ftrain.comms.background import BRIEF_S
-from ftrain.comms.membership.protocol.roster import name_some
 from ftrain.comms.process import start_ticks
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData, WaitEvent
 from ftrain.launch.common.formatting import age_text, size_text
 from ftrain.launch.common.host_names import host_name, node_text
 from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
+from ftrain.recovery.protocol.membership.roster import name_some
 
 POLL_S = 0.25
 _HOSTS_OWN = {"rendezvous", "coordinator"}  # waits of single hosts

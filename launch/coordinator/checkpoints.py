@@ -21,7 +21,6 @@ from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.launch.common.events import (
     PublishedEvent,
@@ -31,6 +30,7 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
+from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.plan import DurableVersion
 
 

@@ -14,13 +14,13 @@ import msgspec
 
 from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.background import FileQueue
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.failure_history import FailureHistory
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 HISTORY_FILE = "failure_history.json"
 _LOOK_S = 0.5

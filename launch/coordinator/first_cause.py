@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.roster import Trouble, is_consequence
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import FailureKind, NodeReport, Notice, RankFailure
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.reporting.incidents import Tracebacks
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.roster import Trouble, is_consequence
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 _GATHER_S = 0.3  # after the first failure, for the other ranks that raise the same
 # These have messages of their own, as verdicts do.

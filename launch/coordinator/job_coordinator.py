@@ -35,27 +35,6 @@ from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.driver import BackgroundDriver
 from ftrain.comms.errors import FtrainError, IncompleteError, RemoteProtocolError, UsageError
 from ftrain.comms.job import JobSpec, launch_id, read_job
-from ftrain.comms.membership.protocol.effects import (
-    Announce,
-    Discard,
-    EndJob,
-    Form,
-    Incident,
-    Obstacle,
-    PlanHandover,
-    Publish,
-)
-from ftrain.comms.membership.protocol.elastic import ElasticMembership
-from ftrain.comms.membership.protocol.leadership import LeaderGuard
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.records import (
-    EXIT_FAILED,
-    EXIT_FORCED,
-    MembershipHard,
-    failure_repeats,
-)
-from ftrain.comms.membership.protocol.roster import Disconnected
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
 from ftrain.comms.protocol.messages import (
     Formation,
@@ -157,6 +136,27 @@ from ftrain.launch.reporting.summary import LaunchSummary, SummarizingLog
 from ftrain.launch.reporting.trainers import trainer_at, trainers_of
 from ftrain.recovery.injection.coordinator_hold import write_pid
 from ftrain.recovery.protocol.audit import Outcome
+from ftrain.recovery.protocol.membership.effects import (
+    Announce,
+    Discard,
+    EndJob,
+    Form,
+    Incident,
+    Obstacle,
+    PlanHandover,
+    Publish,
+)
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership
+from ftrain.recovery.protocol.membership.leadership import LeaderGuard
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.records import (
+    EXIT_FAILED,
+    EXIT_FORCED,
+    MembershipHard,
+    failure_repeats,
+)
+from ftrain.recovery.protocol.membership.roster import Disconnected
+from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.rates import planner_rates

@@ -19,10 +19,6 @@ from typing import Any, TypeVar
 from ftrain.comms.errors import LeadershipLostError, ObjectStoreError, UsageError
 from ftrain.comms.fleet.leader_file import read_leader
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.leadership import HostProbe
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import NodeState, Notice
 from ftrain.comms.store.base import CoordinatorStore, Leader, Term
 from ftrain.launch.common.fleet_job import END_SIGNAL
@@ -32,6 +28,10 @@ from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.launch.coordinator.state import RecoveryState, RecoveryStore
 from ftrain.launch.coordinator.takeover import announce_to_missing, probe_host
+from ftrain.recovery.protocol.membership.leadership import HostProbe
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 _T = TypeVar("_T")
 _POLL_S = 0.05

@@ -12,8 +12,6 @@ from pathlib import Path
 from ftrain.checkpoint.storage.directory import make_folders, try_operations
 from ftrain.comms.background import off_loop
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     MemoryLevel,
     NodeReport,
@@ -29,6 +27,8 @@ from ftrain.launch.coordinator.checkpoint_interval import interval_of
 from ftrain.launch.reporting.lapses import lapse_text
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatch, next_repair
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 _LOOK_S = 0.25
 _FROM_SNAPSHOTS = (RestoreLevel.MEMORY, RestoreLevel.PARITY)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.effects import EndJob
-from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.launch.common.earlier_run import new_run_advice
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.launch.reporting.summary import LaunchSummary
+from ftrain.recovery.protocol.membership.effects import EndJob
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 
 
 def last_line(

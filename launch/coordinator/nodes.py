@@ -11,15 +11,15 @@ from dataclasses import replace
 import msgspec
 
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.roster import RAISED_KINDS, name_nodes, name_some
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import NodeReport, Notice
 from ftrain.launch.common.events import NodesData, SparesData
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.host_names import host_name, spans_hosts, with_hosts
 from ftrain.launch.common.joining import is_spread
 from ftrain.launch.reporting.summary import LaunchSummary
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.roster import RAISED_KINDS, name_nodes, name_some
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 _POLL_S = 0.5
 _QUOTED_MAX = 64

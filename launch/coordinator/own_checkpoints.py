@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from ftrain.checkpoint.storage.unfinished_saves import remove_unfinished
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.membership.protocol.script_progress import ScriptProgress, script_start
 from ftrain.comms.protocol.messages import Formation, NodeReport, Notice, OwnCheckpoint, ScriptStart
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common.arguments import without_secrets
 from ftrain.launch.common.own_checkpoints import content_digest, find_matches, resume_arguments
+from ftrain.recovery.protocol.membership.script_progress import ScriptProgress, script_start
 
 
 def choose_checkpoint(

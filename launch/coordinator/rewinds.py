@@ -9,10 +9,10 @@ from contextlib import suppress
 from ftrain.checkpoint.protocol.marks import Mark
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.membership.protocol.replay import GoingBack, ReplayState, Rewind
 from ftrain.launch.common.events import SpikeData, SpikeEvent
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.recovery.protocol.bad_versions import BadVersions
+from ftrain.recovery.protocol.membership.replay import GoingBack, ReplayState, Rewind
 from ftrain.recovery.protocol.rewind import pins
 from ftrain.recovery.protocol.spikes import LASTING_UPDATES
 

@@ -28,11 +28,11 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.disk_faults import before_write
 from ftrain.comms.errors import FtrainError, RunDirectoryError
-from ftrain.comms.membership.protocol.records import MembershipHard, StepDown
-from ftrain.comms.membership.protocol.replay import Rewind
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.membership.records import MembershipHard, StepDown
+from ftrain.recovery.protocol.membership.replay import Rewind
 
 _DIGITS = 20
 

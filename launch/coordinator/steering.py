@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.elastic import ElasticPolicy
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
-from ftrain.comms.membership.protocol.records import StepDown
 from ftrain.comms.protocol.messages import MemoryLevel
 from ftrain.configs.schema import DetectionConfig, FtrainConfig
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.records import StepDown
 
 _HOUR_S = 3600.0
 _DRAIN_DELAY_S = 1.0  # a scheduler's signals to all hosts arrive within this time

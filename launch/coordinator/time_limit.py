@@ -10,13 +10,13 @@ from collections.abc import Callable
 
 from ftrain.comms.background import off_loop
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
 from ftrain.launch.common.events import WrittenData
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.slurm import Allocation
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 CAUSE = "time limit"  # train.sbatch looks for it, as a "stop_cause" in the event log
 _CHECK_EVERY_S = 0.25

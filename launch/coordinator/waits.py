@@ -10,14 +10,14 @@ import msgspec
 
 from ftrain.comms.background import FileQueue
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.roster import name_nodes
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.slurm import STOP_DEADLINE
 from ftrain.launch.common.waits import WaitTracker, wait_text
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.roster import name_nodes
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 _SLOW_WRITE_S = 1.0
 _FLEET_LIMIT = "no deadline while there are fewer than fleet.groups_min"

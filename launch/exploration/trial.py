@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
-from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.process import die_with_parent, is_alive, python_command
 from ftrain.launch.common.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
@@ -29,6 +28,7 @@ from ftrain.recovery.protocol.exploration.graph import (
     UNSETTLED,
 )
 from ftrain.recovery.protocol.exploration.trace import Trace
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 
 LOG_FILE = "launch.log"
 _POLL_S = 0.2

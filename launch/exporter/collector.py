@@ -19,9 +19,6 @@ from prometheus_client.registry import Collector
 
 import ftrain
 from ftrain.comms.job import JobSpec, read_job
-from ftrain.comms.membership.protocol.replay import Action
-from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import CheckOutcome, FailureKind, RestoreLevel
 from ftrain.launch.common.events import (
     EVENTS_FILE,
@@ -48,6 +45,9 @@ from ftrain.launch.reporting.status import (
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.recovery.protocol.hardware import KINDS as HARDWARE_KINDS
 from ftrain.recovery.protocol.lapses import Tier
+from ftrain.recovery.protocol.membership.replay import Action
+from ftrain.recovery.protocol.membership.roster import GPU_KINDS, is_consequence
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 LOGGED_NAMES_MAX = 64
 CULPRITS_MAX = 64  # series of slow ranks, of links, and of quarantined nodes

@@ -10,7 +10,6 @@ from pathlib import PurePath
 
 from msgspec.structs import replace
 
-from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.protocol.messages import HardwareFinding, Skip
 from ftrain.launch.common.events import (
     AuditEvent,
@@ -29,6 +28,7 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.host_names import node_text, with_hosts
 from ftrain.recovery.protocol.audit import Outcome
+from ftrain.recovery.protocol.membership.replay import Action
 
 SYNDROMES = {
     "communication_hang": "communication hang",

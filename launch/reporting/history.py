@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ftrain.comms.membership.protocol.roster import is_consequence
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     CopiedEvent,
@@ -40,6 +39,7 @@ from ftrain.launch.reporting.protection import read_samples
 from ftrain.launch.reporting.steps import Floats, Ints, JobSteps, find_superseded
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import trainers_of
+from ftrain.recovery.protocol.membership.roster import is_consequence
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,14 +12,14 @@ from enum import StrEnum
 from itertools import zip_longest
 from pathlib import Path
 
-from ftrain.comms.membership.protocol.records import EXIT_SAVED
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.host_names import host_name
 from ftrain.launch.common.run_directory import RunRecord
 from ftrain.launch.common.status_file import FLEET_STATUS_FILE, Presence, Status, read_status_file
 from ftrain.launch.reporting.local_nodes import NodeStatus, coordinator_up, read_nodes
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 LOST = "lost"  # a node's absence, if the coordinator says so
 _END_SLACK_S = 10.0  # for which a coordinator may log after its supervisor has given up

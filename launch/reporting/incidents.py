@@ -9,17 +9,6 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from ftrain.checkpoint.storage.retention import VersionKey
-from ftrain.comms.membership.protocol.effects import Incident
-from ftrain.comms.membership.protocol.pause import timeout_text
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.roster import (
-    RAISED_KINDS,
-    Trouble,
-    is_consequence,
-    name_some,
-)
-from ftrain.comms.membership.protocol.script_progress import script_start
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     CheckOutcome,
     Phases,
@@ -37,6 +26,17 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.launch.reporting.summary import Account
+from ftrain.recovery.protocol.membership.effects import Incident
+from ftrain.recovery.protocol.membership.pause import timeout_text
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.roster import (
+    RAISED_KINDS,
+    Trouble,
+    is_consequence,
+    name_some,
+)
+from ftrain.recovery.protocol.membership.script_progress import script_start
+from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.restart_check import alarm
 
 _SECOND_NS = 1_000_000_000

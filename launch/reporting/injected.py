@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from ftrain.comms.events import read_events
-from ftrain.comms.membership.protocol.roster import is_consequence, ranks_to_nodes
 from ftrain.comms.protocol.messages import Formation
 from ftrain.configs.schema import public_name
 from ftrain.launch.common.events import FaultRecord, IncidentEvent, VerdictEvent, read_records
 from ftrain.launch.reporting.pauses import detected_at
+from ftrain.recovery.protocol.membership.roster import is_consequence, ranks_to_nodes
 
 # These slow a job down, and end a generation only through a swap.
 _SLOW = ("slow_rank", "slow_loader", "slow_link")

@@ -7,8 +7,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from ftrain.comms.membership.protocol.records import EXIT_SAVED
-from ftrain.comms.membership.protocol.roster import name_nodes
 from ftrain.launch.common.console import summary_text
 from ftrain.launch.common.events import (
     EVENTS_FILE,
@@ -38,6 +36,8 @@ from ftrain.launch.reporting.rounds import diloco_text, read_diloco
 from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import trainers_of
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
+from ftrain.recovery.protocol.membership.roster import name_nodes
 
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
 _Finding = VerdictEvent | QuarantineEvent | HardwareEvent | SparesEvent

@@ -10,7 +10,6 @@ import msgspec
 from msgspec import Struct
 
 from ftrain.comms.events import read_events
-from ftrain.comms.membership.protocol.roster import name_some
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.launch.common.events import (
     EVENTS_FILE,
@@ -30,6 +29,7 @@ from ftrain.launch.selftest.results import (
 )
 from ftrain.launch.selftest.scenarios import Scenario
 from ftrain.recovery.injection.injector import FAULTS_FILE
+from ftrain.recovery.protocol.membership.roster import name_some
 
 _SOURCES = {
     "memory": "from memory",

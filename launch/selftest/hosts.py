@@ -23,13 +23,13 @@ from ftrain.comms import wire
 from ftrain.comms.addresses import is_loopback, parse_address, source_address, tune
 from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking, shake_hands
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
-from ftrain.comms.membership.protocol.roster import name_some
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Identity, ServerHandshake
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.common.joining import NodeRankAnswer, NodeRankRequest
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.rendezvous import attempts
 from ftrain.launch.supervisor.start import meet_other_hosts, with_own_address
+from ftrain.recovery.protocol.membership.roster import name_some
 
 _ROLE = "selftest"
 _DEFAULT_HOST = LaunchConfig().host

@@ -32,7 +32,6 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
 from ftrain.comms.job import job_file_name
-from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_SAVED
 from ftrain.comms.process import (
     describe_returncode,
     usable_cores,
@@ -56,6 +55,7 @@ from ftrain.launch.supervisor.processes import ProcessSupervisor, Service
 from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import assign_faults
+from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
 from ftrain.runtime.base.config.resolve import to_overrides
 
 _END_S = 3.0  # for the coordinator to let another one take its place

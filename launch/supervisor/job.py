@@ -32,7 +32,6 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.errors import AuthenticationError, FtrainError
 from ftrain.comms.job import JobSpec, launch_id
-from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, NodeGone, Notice, StopRequest
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.launch.common.console import Console
@@ -60,6 +59,7 @@ from ftrain.launch.supervisor.waits import HostWaits
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.injector import missed_faults
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
+from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
 from ftrain.snapshot.protocol.rescue import RESCUE_S_MAX
 
 USAGE = 2

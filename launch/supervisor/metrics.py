@@ -14,10 +14,10 @@ from pathlib import Path
 
 from ftrain.comms.addresses import bound_address, format_address, listen_tcp
 from ftrain.comms.errors import UsageError
-from ftrain.comms.membership.protocol.records import EXIT_FORCED
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
+from ftrain.recovery.protocol.membership.records import EXIT_FORCED
 
 _STOPPED_S, _SILENT_TIMES = 5.0, 12  # the exporter's HeartbeatMonitor
 _SCRAPED = "scraped by "  # the exporter prints it for each scrape by Prometheus

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from ftrain.comms.addresses import format_address, is_loopback, listen_tcp, parse_address
 from ftrain.comms.channel import Identity, connect_blocking
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError, UsageError
-from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.process import STOP_SIGNALS
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common.joining import NodeRankAnswer, NodeRankRequest
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 
 _DEFAULT_BIND = LaunchConfig().bind
 _ANSWER_S = 30.0  # the coordinator may wait for a dead host's rank to become free

@@ -44,7 +44,6 @@ from ftrain.comms.events import EventLog
 from ftrain.comms.handoff import launch_handoff, run_handoff
 from ftrain.comms.host_memory import available_memory_bytes
 from ftrain.comms.job import JobSpec, job_file_name, write_job
-from ftrain.comms.membership.protocol.records import EXIT_FORCED
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.store.base import Leader
 from ftrain.configs.schema import (
@@ -95,6 +94,7 @@ from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_up
 from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
+from ftrain.recovery.protocol.membership.records import EXIT_FORCED
 from ftrain.runtime.base.config.resolve import resolve, to_yaml
 from ftrain.snapshot.memory import in_words
 

@@ -17,10 +17,10 @@ from ftrain.comms.environment import RankEnvironment, rank_environment, set_vari
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.handoff import SPARE_POLL_S
 from ftrain.comms.local import LocalSocket, close_all, connect_local
-from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.protocol.audit import Verdict
+from ftrain.recovery.protocol.membership.replay import Action
 from ftrain.recovery.protocol.resize_effect import ResizeEffect
 from ftrain.recovery.protocol.spikes import Spike
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ftrain.comms.membership.protocol.effects import Form
 from ftrain.comms.protocol.messages import NodePlace, RestoreLevel, RestorePlan
+from ftrain.recovery.protocol.membership.effects import Form
 from ftrain.recovery.protocol.plan import choose_restore
 
 

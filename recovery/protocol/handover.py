@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from ftrain.comms.membership.protocol.effects import Handover, PlanHandover
 from ftrain.comms.protocol.messages import (
     NodePlace,
     NodeReport,
@@ -23,6 +22,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.bad_versions import BadVersions, Choice
 from ftrain.recovery.protocol.checkfree import lost_stages
+from ftrain.recovery.protocol.membership.effects import Handover, PlanHandover
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory, plan_restore
 

@@ -26,17 +26,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ftrain.comms.membership.protocol.replay import (
-    Action,
-    Decision,
-    FailedStep,
-    GoingBack,
-    Nodes,
-    Replay,
-    ReplayState,
-    Ruling,
-)
-from ftrain.comms.membership.protocol.roster import Trouble, is_consequence, ranks_to_nodes
 from ftrain.comms.protocol.messages import (
     FailedUpdate,
     FailureKind,
@@ -47,6 +36,17 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import NumericsConfig
 from ftrain.recovery.protocol import rewind
+from ftrain.recovery.protocol.membership.replay import (
+    Action,
+    Decision,
+    FailedStep,
+    GoingBack,
+    Nodes,
+    Replay,
+    ReplayState,
+    Ruling,
+)
+from ftrain.recovery.protocol.membership.roster import Trouble, is_consequence, ranks_to_nodes
 
 SKIP_WINDOW_STEPS = 1000  # in which `numerics.skips_max` holds
 SKIPS_IN_ROW_MAX = 2

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ftrain.comms.membership.protocol.effects import Form, Handover, PlanHandover
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -30,6 +29,7 @@ from ftrain.recovery.protocol.checkfree import (
 )
 from ftrain.recovery.protocol.donors import needed_donors
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.membership.effects import Form, Handover, PlanHandover
 from ftrain.recovery.protocol.numerics import with_replay
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory, Rates

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from ftrain.comms.membership.protocol.replay import Rewind
 from ftrain.comms.protocol.messages import Skip
+from ftrain.recovery.protocol.membership.replay import Rewind
 from ftrain.recovery.protocol.spikes import LASTING_UPDATES
 
 # All in updates.

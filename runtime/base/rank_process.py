@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import NoReturn, Protocol
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.membership.protocol.replay import Action
 from ftrain.recovery.protocol.audit import Verdict
+from ftrain.recovery.protocol.membership.replay import Action
 from ftrain.recovery.protocol.resize_effect import ResizeEffect
 from ftrain.recovery.protocol.spikes import Spike
 

@@ -18,9 +18,6 @@ from launching import rows
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.addresses import bound_address, listen_tcp
 from ftrain.comms.job import JobSpec, write_job
-from ftrain.comms.membership.protocol.flush import CheckpointCommit
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.roster import places_of
 from ftrain.comms.protocol.messages import (
     Formation,
     NodeReport,
@@ -32,6 +29,9 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.coordinator.state import HardStore
+from ftrain.recovery.protocol.membership.flush import CheckpointCommit
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.roster import places_of
 from ftrain.runtime.base.config.resolve import resolve
 
 SETTINGS = ["detection.node_lease_s=600"]

@@ -11,10 +11,14 @@ from etcd_server import EtcdCluster
 from launching import Launch, run_launch, wait_for
 from s3_server import free_port
 
-from ftrain.comms.membership.protocol.records import MembershipHard, OpenIncident, failure_repeats
 from ftrain.comms.protocol.messages import FailureKind, RankFailure
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
+from ftrain.recovery.protocol.membership.records import (
+    MembershipHard,
+    OpenIncident,
+    failure_repeats,
+)
 
 BUG = RankFailure(1, FailureKind.EXCEPTION, "KeyError: 'labels'", 0)
 LOST_PEER = RankFailure(0, FailureKind.EXCEPTION, "RuntimeError: Connection closed by peer", 0)

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 from launching import launched, wait_for
 
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.events import CopiedEvent, WrittenData, WrittenEvent
 from ftrain.launch.common.slurm import Allocation, requeue_note
 from ftrain.launch.coordinator.time_limit import TimeLimit
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.runtime.base.config.resolve import resolve
 
 END = 10_000

@@ -7,12 +7,12 @@ import signal
 import pytest
 from launching import launched, wait_for
 
-from ftrain.comms.membership.protocol.roster import Trouble, is_consequence
 from ftrain.comms.process import OomKills
 from ftrain.launch.agent import ranks
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
 from ftrain.launch.worker.rank_main import RankError
+from ftrain.recovery.protocol.membership.roster import Trouble, is_consequence
 
 WATCHDOG = "Process group watchdog thread terminated with exception: "
 TIMEOUT = "Watchdog caught collective operation timeout: WorkNCCL(SeqNum=7)"

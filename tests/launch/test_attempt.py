@@ -3,9 +3,9 @@
 from dataclasses import astuple, replace
 
 import ftrain
-from ftrain.comms.membership.protocol.records import MembershipHard, OpenIncident
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.launch.reporting.incidents import FailedStarts
+from ftrain.recovery.protocol.membership.records import MembershipHard, OpenIncident
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 
 def test_without_the_launcher_torchruns_count_is_used(monkeypatch):

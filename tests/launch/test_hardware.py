@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftrain.comms.membership.protocol.node import Phase
 from ftrain.comms.protocol.diagnosis_messages import TelemetryReport
 from ftrain.comms.protocol.messages import (
     FailureKind,
@@ -28,6 +27,7 @@ from ftrain.launch.reporting.diagnosis import DiagnosisSummary, report_lines
 from ftrain.launch.selftest import rdma
 from ftrain.launch.selftest.hardware import describe_gpus, describe_ports
 from ftrain.recovery.protocol.hardware import GpuState, gpus_of_job, numbered_as
+from ftrain.recovery.protocol.membership.node import Phase
 
 HEALTHY = GpuState(recovery_action=0, ecc_errors=3, nvlinks=frozenset({0, 1}), clock_reasons=0)
 

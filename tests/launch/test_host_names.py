@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import FailureKind, JoinRequest, Notice
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.common.console import Console
@@ -18,6 +17,7 @@ from ftrain.launch.exporter.collector import _launch_samples
 from ftrain.launch.reporting.diagnosis import report_lines
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.launch.supervisor.notifying import end_reason
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 HOSTS = {0: "a", 1: "gpu-node-1.example", 2: "c"}
 

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from ftrain.comms.events import EventLog
-from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,
@@ -18,6 +17,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.launch.reporting.incidents import Tracebacks, make_record
 from ftrain.launch.reporting.summary import Account
+from ftrain.recovery.protocol.membership.effects import Incident
 
 SECOND = 1_000_000_000
 

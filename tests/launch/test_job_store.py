@@ -13,12 +13,12 @@ from etcd_server import EtcdCluster
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import JobSpec
-from ftrain.comms.membership.protocol.records import MembershipHard, OpenIncident
 from ftrain.comms.protocol.messages import Formation, NodePlace, RankFailure, RestorePlan, VersionId
 from ftrain.comms.store.etcd.messages import RANGE
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, StoreConfig
 from ftrain.launch.common.job_store import StoredJob, decode_job, open_job_store
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous
+from ftrain.recovery.protocol.membership.records import MembershipHard, OpenIncident
 
 NODES, RANKS = 1024, 8
 SECRET = "ab" * 16

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     MemoryLevel,
     NodeReport,
@@ -21,6 +20,7 @@ from ftrain.launch.common.events import MemoryData, parse_event
 from ftrain.launch.coordinator.lapses import JobLapses
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol import lapses
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 TIERS = [tier.value for tier in lapses.Tier]
 SEEDS = range(6)

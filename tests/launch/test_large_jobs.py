@@ -13,9 +13,6 @@ import pytest
 from ftrain.comms import wire
 from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, encode_context, rank_environment
 from ftrain.comms.errors import UsageError
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.records import OpenIncident
-from ftrain.comms.membership.protocol.roster import Trouble
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
@@ -29,6 +26,9 @@ from ftrain.comms.protocol.pacing import report_interval_s
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.common.size_limits import NODES_MAX, require_supported_size
 from ftrain.launch.coordinator.agent_channels import AgentChannels
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.records import OpenIncident
+from ftrain.recovery.protocol.membership.roster import Trouble
 
 
 def formation(nodes):

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftrain.comms.membership.protocol.effects import EndJob
 from ftrain.comms.protocol.messages import (
     Formation,
     NodeReport,
@@ -26,6 +25,7 @@ from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.status import PastStatus, RunStatus, SavedStatus, status_text
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.launch.reporting.trainers import TrainerStatus
+from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 
 JOB = SimpleNamespace(config=FtrainConfig(), run_dir="/run")

@@ -7,9 +7,9 @@ import pytest
 from small_disk import small_disk
 
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.coordinator.state import HardStore
+from ftrain.recovery.protocol.membership.records import MembershipHard
 
 HARD = MembershipHard(launch="1", epoch=7, durable=VersionId(6, 40), failures_in_row=2)
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from ftrain.comms.membership.protocol.effects import Form
 from ftrain.comms.protocol.messages import NodePlace, StageRebuild
 from ftrain.configs.schema import RecoveryConfig
+from ftrain.recovery.protocol.membership.effects import Form
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.restore_policy import RestorePolicy
 

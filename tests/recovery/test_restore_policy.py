@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 from test_checkfree_plan import memory as pipeline_memory
 
-from ftrain.comms.membership.protocol.effects import Form, PlanHandover
 from ftrain.comms.protocol.messages import (
     Formation,
     Held,
@@ -18,6 +17,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import RecoveryConfig
+from ftrain.recovery.protocol.membership.effects import Form, PlanHandover
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory, plan_restore
 from ftrain.recovery.protocol.restart_check import with_step_to_repeat

@@ -11,12 +11,12 @@ import pytest
 from watchdog_scenarios import SCENARIOS, WORK_SCENARIOS, healthy
 from watchdog_world import World, named
 
-from ftrain.comms.membership.protocol.records import MembershipHard, count_trouble
-from ftrain.comms.membership.protocol.roster import Trouble
 from ftrain.comms.protocol.messages import EarlierHangs, RankFailure
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig, LaunchConfig
 from ftrain.recovery.protocol import timeouts, watchdog
+from ftrain.recovery.protocol.membership.records import MembershipHard, count_trouble
+from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.recovery.protocol.watchdog import Verdict, Watchdog
 
 

@@ -25,21 +25,6 @@ from sim_schedule import FAULTY_TICKS, Fault, Options, Schedule
 from ftrain.checkpoint.protocol.commit import VersionCommit
 from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
 from ftrain.comms.driver import Driver
-from ftrain.comms.membership.protocol.effects import (
-    Announce,
-    Discard,
-    EndJob,
-    Form,
-    Incident,
-    Obstacle,
-    PlanHandover,
-    Publish,
-)
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.roster import GPU_KINDS
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.error_classes import classify
 from ftrain.comms.protocol.messages import (
     Directive,
@@ -55,6 +40,21 @@ from ftrain.comms.protocol.messages import (
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.donors import needed_donors
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.membership.effects import (
+    Announce,
+    Discard,
+    EndJob,
+    Form,
+    Incident,
+    Obstacle,
+    PlanHandover,
+    Publish,
+)
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.roster import GPU_KINDS
+from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.plan import DurableVersion, choose_restore
 
 SETTLE_TICKS_MAX = 900

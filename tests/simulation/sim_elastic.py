@@ -15,10 +15,10 @@ from sim_memory import restorable
 from sim_node import SimNode
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw, draw_steering
 
-from ftrain.comms.membership.protocol.effects import Announce, EndJob, Form
-from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.recovery.protocol.membership.effects import Announce, EndJob, Form
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 # Faults after which a snapshot may rightly be given up, or the coordinator may not know of it.
 _EXCUSES = ("disk full", "torn write", "write found", "stuck")

@@ -14,9 +14,9 @@ from sim_cluster import Cluster, Crashed, Machines
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw
 
 from ftrain.comms.driver import Driver
-from ftrain.comms.membership.protocol.leadership import HostProbe, LeaderGuard
-from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.protocol.messages import Directive
+from ftrain.recovery.protocol.membership.leadership import HostProbe, LeaderGuard
+from ftrain.recovery.protocol.membership.membership import Membership
 
 LEASE_TICKS = 12
 DOUBT_TICKS = 4  # after which a leader without the store is no longer sure of its lease

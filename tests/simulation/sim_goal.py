@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 if TYPE_CHECKING:
     from sim_cluster import Cluster

@@ -9,8 +9,8 @@ from sim_checkers import demand
 from sim_memory import restorable
 from sim_schedule import Fault
 
-from ftrain.comms.membership.protocol.effects import Form
-from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.recovery.protocol.membership.effects import Form
+from ftrain.recovery.protocol.membership.records import MembershipHard
 
 if TYPE_CHECKING:
     from sim_cluster import Cluster

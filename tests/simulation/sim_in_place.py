@@ -18,10 +18,6 @@ from sim_node import SimRank
 from sim_parking import ParkingCluster, ParkingNode
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw_steering
 
-from ftrain.comms.membership.protocol.effects import AbortRanks, Form, Incident, KeepStandby
-from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
-from ftrain.comms.membership.protocol.roster import Disconnected
-from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -32,6 +28,10 @@ from ftrain.comms.protocol.messages import (
     VersionId,
     WarmState,
 )
+from ftrain.recovery.protocol.membership.effects import AbortRanks, Form, Incident, KeepStandby
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.roster import Disconnected
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 _SET_UP_TICKS = 6
 _MOVE_TICKS_MAX = 200

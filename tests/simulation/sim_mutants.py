@@ -11,16 +11,6 @@ from sim_cluster import Machines
 
 from ftrain.checkpoint.protocol.commit import Committed, VersionCommit
 from ftrain.comms.driver import Driver
-from ftrain.comms.membership.protocol import membership as membership_module
-from ftrain.comms.membership.protocol.directives import Outbox
-from ftrain.comms.membership.protocol.effects import Form, Obstacle
-from ftrain.comms.membership.protocol.flush import FlushRound
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.node import Phase as NodePhase
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.roster import AT_REST, Roster
-from ftrain.comms.membership.protocol.transitions import Event
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
@@ -32,6 +22,16 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.quorum import Tally
 from ftrain.comms.protocol.ready import Ready
+from ftrain.recovery.protocol.membership import membership as membership_module
+from ftrain.recovery.protocol.membership.directives import Outbox
+from ftrain.recovery.protocol.membership.effects import Form, Obstacle
+from ftrain.recovery.protocol.membership.flush import FlushRound
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.node import Phase as NodePhase
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.roster import AT_REST, Roster
+from ftrain.recovery.protocol.membership.transitions import Event
 from ftrain.recovery.protocol.plan import choose_restore
 
 # ---------------------------------------------------------------- version commit

@@ -11,16 +11,6 @@ from sim_checkers import CommitChecker, demand
 from sim_memory import Image, Memory
 
 from ftrain.checkpoint.protocol.commit import Committed
-from ftrain.comms.membership.protocol.effects import (
-    CheckHealth,
-    Exit,
-    FinishCaptures,
-    FlushVersion,
-    ForkRanks,
-    HoldRanks,
-    KillRanks,
-    ReleaseRanks,
-)
 from ftrain.comms.protocol.messages import (
     Formation,
     NodeReport,
@@ -30,6 +20,16 @@ from ftrain.comms.protocol.messages import (
     Sealed,
     Updates,
     VersionId,
+)
+from ftrain.recovery.protocol.membership.effects import (
+    CheckHealth,
+    Exit,
+    FinishCaptures,
+    FlushVersion,
+    ForkRanks,
+    HoldRanks,
+    KillRanks,
+    ReleaseRanks,
 )
 from ftrain.snapshot.protocol.custody import Custody
 from ftrain.snapshot.protocol.messages import Standing

@@ -11,8 +11,8 @@ from sim_cluster import Cluster, Machines
 from sim_node import SimNode, SimRank
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw, draw_steering
 
-from ftrain.comms.membership.protocol.effects import CheckHealth, Exit, HoldRanks
 from ftrain.comms.protocol.messages import Formation, RankFailure
+from ftrain.recovery.protocol.membership.effects import CheckHealth, Exit, HoldRanks
 
 _OBSTACLES = ("parked_dies", "vetoes", "new_epoch_of_data")
 

@@ -17,10 +17,10 @@ from sim_goal import why_not
 from sim_in_place import ElasticInPlaceCluster, InPlaceCluster
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 
-from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
-from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 EVENTS = ("stop", "drain", "swap", "quarantine", "growth", "crash")
 SAVE_TICKS = 100  # what the coordinator has measured

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field, replace
 
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 
 FAULTY_TICKS = 160
 """Faults begin before this tick; afterwards the world is healed and progress is demanded."""

@@ -10,9 +10,9 @@ from sim_cluster import Machines
 from sim_failover import LEASE_TICKS, FailoverCluster, draw_failover
 from sim_schedule import Fault, Options, Schedule
 
-from ftrain.comms.membership.protocol.leadership import LeaderGuard
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.roster import Roster
+from ftrain.recovery.protocol.membership.leadership import LeaderGuard
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.roster import Roster
 
 
 def run(seeds, **variant):

@@ -12,10 +12,10 @@ from sim_goal import why_not
 from sim_planned import EVENTS, _cluster, _has_recovered, _tick, draw_planned
 from sim_schedule import Fault
 
-from ftrain.comms.membership.protocol import step_down
-from ftrain.comms.membership.protocol.elastic import ElasticMembership
-from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.protocol.messages import MemoryLevel, NodeMemory
+from ftrain.recovery.protocol.membership import step_down
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership
+from ftrain.recovery.protocol.membership.membership import Membership
 
 NOISE = ("delay", "replay", "coordinator_dies", "slow_disk", "smp_dies")
 

@@ -11,14 +11,14 @@ from sim_hardware import FOREVER
 from sim_in_place import POINTS, draw_in_place, simulate_in_place
 from sim_schedule import Fault, Options, Schedule
 
-from ftrain.comms.membership.protocol import parking, roster
-from ftrain.comms.membership.protocol.effects import Form
-from ftrain.comms.membership.protocol.elastic import ElasticPolicy
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.moves import Move
-from ftrain.comms.membership.protocol.parking import InPlace, Parking, SurvivorParking
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
 from ftrain.comms.protocol.messages import FailureKind, NodeState
+from ftrain.recovery.protocol.membership import parking, roster
+from ftrain.recovery.protocol.membership.effects import Form
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.moves import Move
+from ftrain.recovery.protocol.membership.parking import InPlace, Parking, SurvivorParking
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 
 POLICY = QuarantinePolicy(stop_ticks=40, spare_ticks=40)
 AT = 40

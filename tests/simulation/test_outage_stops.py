@@ -11,9 +11,9 @@ from sim_hardware import FOREVER
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 from sim_shrink import failure
 
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 
 
 def draw_outage(seed: int) -> Schedule:

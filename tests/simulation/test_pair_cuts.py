@@ -13,10 +13,10 @@ from sim_hardware import FOREVER
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 from sim_shrink import failure, shrink
 
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
-from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.transitions import Phase
 
 LOST_AT = 40
 
@@ -200,6 +200,6 @@ def test_a_timeout_that_ignores_progress_is_caught():
 
 def test_a_timeout_that_ignores_silence_is_caught(monkeypatch):
     monkeypatch.setattr(
-        "ftrain.comms.membership.protocol.roster.Roster.is_silent", lambda *_: False
+        "ftrain.recovery.protocol.membership.roster.Roster.is_silent", lambda *_: False
     )
     assert silent_peer() is Phase.STOPPING

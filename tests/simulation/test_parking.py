@@ -11,10 +11,10 @@ from sim_hardware import FOREVER
 from sim_parking import draw_parking, simulate_parking
 from sim_schedule import Fault, Options, Schedule
 
-from ftrain.comms.membership.protocol.effects import Form
-from ftrain.comms.membership.protocol.node import NodeMember, Phase
-from ftrain.comms.membership.protocol.parking import InPlace, Parking
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.effects import Form
+from ftrain.recovery.protocol.membership.node import NodeMember, Phase
+from ftrain.recovery.protocol.membership.parking import InPlace, Parking
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 
 BAD = Fault(60, "bad_state")
 POLICY = QuarantinePolicy(stop_ticks=40)

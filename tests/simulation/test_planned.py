@@ -9,10 +9,10 @@ from sim_checkers import Violation
 from sim_cluster import simulate
 from sim_planned import EVENTS, LONG_STEP_TICKS, draw_planned, simulate_planned, with_rare_snapshots
 
-from ftrain.comms.membership.protocol import membership, saving
-from ftrain.comms.membership.protocol.elastic import ElasticMembership
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.pause import PauseClock
+from ftrain.recovery.protocol.membership import membership, saving
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.pause import PauseClock
 
 
 def lost_steps(seed):

@@ -10,13 +10,13 @@ from sim_checkers import Violation, demand
 from sim_cluster import Cluster, Machines
 from sim_schedule import CRASH_POINTS, Fault, Options, Schedule
 
-from ftrain.comms.membership.protocol import membership
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
-from ftrain.comms.membership.protocol.replay import FailedStep
 from ftrain.comms.protocol.messages import FailureKind, RankFailure
 from ftrain.configs.schema import NumericsConfig
 from ftrain.recovery.protocol import numerics, rewind
+from ftrain.recovery.protocol.membership import membership
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
+from ftrain.recovery.protocol.membership.replay import FailedStep
 from ftrain.recovery.protocol.plan import choose_restore
 
 # The bad steps, skips_max, and the outcome: exit code, skipped steps, quarantined nodes.

@@ -11,9 +11,9 @@ from sim_elastic import ElasticCluster, draw_elastic, simulate_elastic
 from sim_hardware import FOREVER
 from sim_schedule import Fault, Options, Schedule
 
-from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
-from ftrain.comms.membership.protocol.transitions import Event, Phase
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.transitions import Event, Phase
 
 
 def run_seeds(seeds, machine=ElasticMembership):

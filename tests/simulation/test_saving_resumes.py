@@ -6,7 +6,7 @@ from sim_schedule import Fault, Options, Schedule
 from sim_shrink import failure
 
 from ftrain.checkpoint.protocol.commit import VersionCommit
-from ftrain.comms.membership.protocol.membership import Membership
+from ftrain.recovery.protocol.membership.membership import Membership
 
 
 def after_some_checkpoints(kind):

@@ -22,13 +22,13 @@ from sim_mutants import (
 from sim_schedule import Fault, Options, Schedule, draw
 from sim_shrink import failure, shrink
 
-from ftrain.comms.membership.protocol import node as node_module
-from ftrain.comms.membership.protocol import transitions
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.membership import node as node_module
+from ftrain.recovery.protocol.membership import transitions
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
 
 QUICK_SEEDS = 20
 FIXED_SEEDS = 1000

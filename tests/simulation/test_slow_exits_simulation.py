@@ -11,10 +11,10 @@ from sim_hardware import FOREVER
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 from sim_shrink import failure, shrink
 
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
-from ftrain.comms.membership.protocol.roster import Roster
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.roster import Roster
 
 POLICY = QuarantinePolicy(failures_max=2, stop_ticks=30)
 ENDINGS = {

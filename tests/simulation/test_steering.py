@@ -13,11 +13,11 @@ from sim_hardware import FOREVER
 from sim_schedule import FAULTY_TICKS, Fault, Options, Schedule, draw_steering
 from sim_shrink import failure, shrink
 
-from ftrain.comms.membership.protocol import blame
-from ftrain.comms.membership.protocol.blame import Blame
-from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.node import NodeMember
-from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
+from ftrain.recovery.protocol.membership import blame
+from ftrain.recovery.protocol.membership.blame import Blame
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
 
 POLICY = QuarantinePolicy(failures_max=2, stop_ticks=30)
 KERNEL_SEEDS = (4, 11)  # in 11, the error comes back on two nodes at once

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from ftrain.comms.membership.protocol.roster import is_consequence
 from ftrain.comms.protocol.messages import FailureKind, RankFailure, RestoreLevel
 from ftrain.recovery.protocol.exploration.probes import (
     RECOVERY,
@@ -19,6 +18,7 @@ from ftrain.recovery.protocol.exploration.probes import (
     Site,
     site,
 )
+from ftrain.recovery.protocol.membership.roster import is_consequence
 
 _SLOW_RATIO = 4.0  # steps or writes this many times longer than usual are a fault, not noise
 _WINDOW_S = 2.0  # the shortest stall or slowdown that counts

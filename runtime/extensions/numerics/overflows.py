@@ -13,9 +13,9 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host, in_cuda_graph
 from ftrain.checkpoint.formats.codec import Item
 from ftrain.checkpoint.protocol.overflows import Streak, after_update, saved_streak
 from ftrain.comms.errors import NumericsError
-from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
+from ftrain.recovery.protocol.membership.replay import Action
 from ftrain.runtime.base import rank_process
 from ftrain.runtime.base.patching.catalog import OVERFLOWS
 from ftrain.runtime.base.patching.switches import guarded

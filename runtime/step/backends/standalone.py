@@ -50,9 +50,9 @@ from ftrain.comms.errors import (
     UsageError,
 )
 from ftrain.comms.host_memory import host_memory
-from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 from ftrain.runtime.base.process_group import Agreement, group_store
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.loading.barrier import Point

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from ftrain.comms.membership.protocol.records import MembershipHard, grant_new_start
-from ftrain.comms.membership.protocol.roster import Trouble
 from ftrain.comms.protocol.messages import FailureKind, RankFailure
+from ftrain.recovery.protocol.membership.records import MembershipHard, grant_new_start
+from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.runtime.extensions.experiment import records
 from ftrain.runtime.extensions.experiment.outputs import Outputs, forget_output, record_output
 from ftrain.runtime.extensions.trackers.earlier_files import EarlierFiles

@@ -1,1 +1,0 @@
-"""Job membership: which nodes train together, and when their ranks restart."""

@@ -1,0 +1,163 @@
+"""Decides whether rank failures point at a node or at the script.
+
+A failure counts against a node (a **strike**) only if no other node had a fault of its own in that
+epoch.  Moving the node's ranks to a spare is an experiment (a **trial**): if the failure comes back
+without the node, it is the script's, and its symptom no longer counts against any node.
+
+Times are ticks.  ``row_epoch`` is the epoch of the first of the current consecutive failures, so
+nothing has been trained since anything that happened in that epoch or later.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from ftrain.comms.protocol.error_classes import error_type, is_hardware_error
+from ftrain.comms.protocol.messages import FailureKind, NodePlace, RankFailure
+from ftrain.recovery.protocol.membership.roster import (
+    GPU_KINDS,
+    Trouble,
+    is_consequence,
+    ranks_to_nodes,
+)
+
+# Failures that are not the node's fault.
+_SCRIPT_KINDS = (
+    FailureKind.USAGE,
+    FailureKind.UNSAVED,
+    FailureKind.STARTED_OVER,
+    FailureKind.NEW_START,
+    FailureKind.RESTORE,
+    FailureKind.LOSS,
+    FailureKind.DESYNC,
+    FailureKind.MEMORY,
+    FailureKind.NO_MANAGER,
+)
+_NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
+_SYMPTOM_CHARACTERS_MAX = 200
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFault:
+    """The first failure of a node's ranks that was not caused by another rank."""
+
+    node: int
+    node_rank: int
+    symptom: str  # equal when the same thing happens again
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class Strike:
+    """A failure that counts against a node."""
+
+    node: int
+    epoch: int
+    at: int
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """A node's replacement after ``epoch``, which tests whether it has caused ``fault``."""
+
+    fault: NodeFault
+    epoch: int
+    at: int
+
+
+@dataclass(frozen=True, slots=True)
+class Blame:
+    """The evidence so far."""
+
+    strikes: tuple[Strike, ...] = ()
+    trials: tuple[Trial, ...] = ()
+    script_symptoms: tuple[tuple[str, int], ...] = ()  # and when each was last seen
+    script_epoch: int = 0  # the last one in which a failure followed a rank to a spare
+
+    def since(self, oldest: int, row_epoch: int) -> Blame:
+        """A copy without the evidence before tick ``oldest``, unless nothing was trained since."""
+        return replace(
+            self,
+            strikes=tuple(s for s in self.strikes if s.at > oldest or s.epoch >= row_epoch),
+            trials=tuple(t for t in self.trials if t.at > oldest or t.epoch >= row_epoch),
+            script_symptoms=tuple(seen for seen in self.script_symptoms if seen[1] > oldest),
+        )
+
+    def count(self, node: int) -> int:
+        """The node's strikes."""
+        return sum(strike.node == node for strike in self.strikes)
+
+    def with_strikes(self, *strikes: Strike) -> Blame:
+        """A copy with ``strikes`` added."""
+        return replace(self, strikes=(*self.strikes, *strikes))
+
+    def with_trial(self, trial: Trial) -> Blame:
+        """The node is being replaced, which uses up its strikes."""
+        strikes = tuple(strike for strike in self.strikes if strike.node != trial.fault.node)
+        return replace(self, strikes=strikes, trials=(*self.trials, trial))
+
+    def refuted(self, faults: Sequence[NodeFault], row_epoch: int) -> tuple[Trial, ...]:
+        """The trials whose failure has come back on another node.
+
+        Any two of these show that: the same node rank, the same symptom, no progress in between.
+        A GPU error that a script can cause needs only the symptom: it hits whichever rank gets the
+        bad batch, or loses the race.
+        """
+        return tuple(
+            trial
+            for trial in self.trials
+            if any(
+                fault.node != trial.fault.node
+                and (fault.node_rank == trial.fault.node_rank)
+                + (fault.symptom == trial.fault.symptom) * _weight(fault.symptom)
+                + (trial.epoch >= row_epoch)
+                >= 2
+                for fault in faults
+            )
+        )
+
+    def without(self, trials: Sequence[Trial]) -> Blame:
+        """A copy without ``trials``."""
+        return replace(self, trials=tuple(trial for trial in self.trials if trial not in trials))
+
+    def with_script_symptom(self, symptom: str, now: int) -> Blame:
+        """The script has shown ``symptom`` just now."""
+        seen = dict(self.script_symptoms) | {symptom: now}
+        return replace(self, script_symptoms=tuple(seen.items()))
+
+    def is_scripts(self, fault: NodeFault, row_epoch: int) -> bool:
+        """Whether ``fault`` is known not to depend on the node."""
+        return self.script_epoch >= row_epoch or fault.symptom in dict(self.script_symptoms)
+
+
+def _weight(symptom: str) -> int:
+    return 2 if symptom in GPU_KINDS.values() else 1
+
+
+def _symptom(failure: RankFailure) -> str:
+    # The wording of a faulty kernel's error depends on which library's call notices it.
+    if failure.kind in GPU_KINDS.values() and not is_hardware_error(failure.cause):
+        return failure.kind
+    return f"{failure.kind}: {_NUMBER.sub('#', failure.cause)}"[:_SYMPTOM_CHARACTERS_MAX]
+
+
+def lost_a_peer(failure: RankFailure) -> bool:
+    """Whether the peer that a rank lost was one of ftrain's own connections, such as a donor."""
+    return is_consequence(failure) and error_type(failure.cause) == "PeerLostError"
+
+
+def faults_of(trouble: Trouble, places: Sequence[NodePlace]) -> tuple[NodeFault, ...]:
+    """One fault for each node that had one; none if something else explains the failures."""
+    if trouble.losses().nodes or any(f.kind in _SCRIPT_KINDS for f in trouble.failures):
+        return ()
+    node_of = ranks_to_nodes(places)
+    node_ranks = {place.node: number for number, place in enumerate(places)}
+    faults: dict[int, NodeFault] = {}
+    for failure in trouble.failures:
+        node = node_of.get(failure.rank)
+        if node is not None and not is_consequence(failure):
+            fault = NodeFault(node, node_ranks[node], _symptom(failure), failure.cause)
+            faults.setdefault(node, fault)
+    return tuple(faults.values())
