@@ -61,13 +61,13 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
     import torch
     import torch.distributed as dist
 
-    from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.quantise import Quantisation
-    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
-    from ftrain.comms.collectives.work import Work
     from ftrain.comms.fleet.operations import BufferPool
+    from ftrain.comms.fleet.protocol.ring.ring import Kind
+    from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+    from ftrain.comms.fleet.ring.quantise import Quantisation
+    from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
+    from ftrain.comms.fleet.ring.work import Work
     from ftrain.comms.protocol.handshake import Identity
-    from ftrain.comms.protocol.ring import Kind
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/g", rank=rank, world_size=ranks)

@@ -14,14 +14,14 @@ import torch
 import xxhash
 from fleets import RUN, SECRET
 
-from ftrain.comms.collectives.rendezvous import RingSettings
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FleetChangedError, FleetLeftError
 from ftrain.comms.fleet.collectives import all_reduce, memory
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.operations import FleetHandle
+from ftrain.comms.fleet.protocol.ring.ring import Kind
+from ftrain.comms.fleet.ring.rendezvous import RingSettings
+from ftrain.comms.fleet.ring.work import Work
 from ftrain.comms.fleet.settings import FleetSettings
-from ftrain.comms.protocol.ring import Kind
 
 TAGS = range(3)
 LARGE_TAG = 0  # always 16 MiB, so that faults land inside; the others have any size up to that

@@ -57,11 +57,11 @@ def serve(rank: int, pipe: Connection, namespace: str) -> None:
     enter(namespace)
     import torch
 
-    from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
-    from ftrain.comms.collectives.work import Work
+    from ftrain.comms.fleet.protocol.ring.ring import Kind
+    from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+    from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
+    from ftrain.comms.fleet.ring.work import Work
     from ftrain.comms.protocol.handshake import Identity
-    from ftrain.comms.protocol.ring import Kind
     from ftrain.comms.transport.shared_port import SharedPort
 
     torch.set_num_threads(1)

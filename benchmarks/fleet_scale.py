@@ -33,10 +33,10 @@ from ftrain.comms.fleet.protocol.peer import (
     Switch,
 )
 from ftrain.comms.fleet.protocol.peers import Limits
-from ftrain.comms.protocol.place import Place
-from ftrain.comms.protocol.ring import Kind, Layout, OpId, RingOperation
-from ftrain.comms.protocol.ring import Phase as ChunkPhase
-from ftrain.comms.protocol.ring_barrier import RingBarrier
+from ftrain.comms.fleet.protocol.place import Place
+from ftrain.comms.fleet.protocol.ring.ring import Kind, Layout, OpId, RingOperation
+from ftrain.comms.fleet.protocol.ring.ring import Phase as ChunkPhase
+from ftrain.comms.fleet.protocol.ring.ring_barrier import RingBarrier
 
 HOST = "1f0c8a7e-6a0b-4a70-9a57-6f2f6f8f2f0b-4026531840"  # as long as in reality
 COUNTS = ((0, 12345),)

@@ -35,11 +35,11 @@ def serve(rank: int, pipe: Connection, namespace: str, hosts: list[str], connect
     enter(namespace)
     import torch
 
-    from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
-    from ftrain.comms.collectives.work import Work
+    from ftrain.comms.fleet.protocol.ring.ring import Kind
+    from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+    from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
+    from ftrain.comms.fleet.ring.work import Work
     from ftrain.comms.protocol.handshake import Identity
-    from ftrain.comms.protocol.ring import Kind
 
     torch.set_num_threads(1)
     identity = Identity("bench", "rank", rank, 1)

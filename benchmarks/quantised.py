@@ -25,12 +25,12 @@ from statistics import median
 import torch
 from common import Columns, Record, print_records, write_results
 
-from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.quantise import Quantisation, Scheme, error_bound
-from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
-from ftrain.comms.collectives.ring import Work
+from ftrain.comms.fleet.protocol.ring.ring import ChunkId, Kind, Layout
+from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+from ftrain.comms.fleet.ring.quantise import Quantisation, Scheme, error_bound
+from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
+from ftrain.comms.fleet.ring.ring import Work
 from ftrain.comms.protocol.handshake import Identity
-from ftrain.comms.protocol.ring import ChunkId, Kind, Layout
 
 MIB = 1 << 20
 ARMS = {

@@ -12,10 +12,10 @@ import torch.distributed as dist
 import xxhash
 from fleets import RUN, SECRET
 
-from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FleetChangedError
 from ftrain.comms.fleet.collectives import all_reduce, memory
 from ftrain.comms.fleet.fleet import Fleet
+from ftrain.comms.fleet.ring.rendezvous import RingSettings
 from ftrain.comms.fleet.settings import FleetSettings
 
 MODES = ("in place, retried", "in place, told", "apart, retried", "apart, told")

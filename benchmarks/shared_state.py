@@ -37,10 +37,9 @@ def member(address: str, number: int, paced_mb: int, pipe: Connection) -> None:
     """One member: synchronises as the pipe asks for."""
     import torch
 
-    from ftrain.comms.fleet import peer_listener
+    from ftrain.comms.fleet import access, peer_listener
     from ftrain.comms.fleet.fleet import Fleet
     from ftrain.comms.fleet.shared_state import Role, synchronise
-    from ftrain.comms.transport import access
 
     def paced(sock: socket.socket, option: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, paced_mb * 1_000_000)

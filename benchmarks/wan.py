@@ -44,12 +44,12 @@ def serve(rank: int, ranks: int, pipe: Connection, where: tuple[str, str, str]) 
     import torch
     import torch.distributed as dist
 
-    from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.quantise import Quantisation, Scheme
-    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
-    from ftrain.comms.collectives.work import Work
+    from ftrain.comms.fleet.protocol.ring.ring import Kind
+    from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+    from ftrain.comms.fleet.ring.quantise import Quantisation, Scheme
+    from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
+    from ftrain.comms.fleet.ring.work import Work
     from ftrain.comms.protocol.handshake import Identity
-    from ftrain.comms.protocol.ring import Kind
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/g", rank=rank, world_size=ranks)

@@ -66,8 +66,8 @@ SECTIONS = {
                 "all_gather",
             ],
             "ftrain.comms.fleet.operations": ["FleetHandle"],
-            "ftrain.comms.collectives.arithmetic": ["Reduction"],
-            "ftrain.comms.collectives.quantise": ["Quantisation", "Scheme"],
+            "ftrain.comms.fleet.ring.arithmetic": ["Reduction"],
+            "ftrain.comms.fleet.ring.quantise": ["Quantisation", "Scheme"],
             "ftrain.comms.fleet.shared_state": [
                 "synchronise",
                 "Role",

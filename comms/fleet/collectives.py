@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import torch
 
-from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.quantise import Quantisation
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import UsageError
 from ftrain.comms.fleet.fleet import Fleet, Make
 from ftrain.comms.fleet.operations import FleetHandle
-from ftrain.comms.protocol.ring import Kind
+from ftrain.comms.fleet.protocol.ring.ring import Kind
+from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+from ftrain.comms.fleet.ring.quantise import Quantisation
+from ftrain.comms.fleet.ring.work import Work
 
 _NOTHING = memoryview(b"")
 
@@ -75,7 +75,7 @@ def reduce_scatter(
 ) -> FleetHandle:
     """Reduce ``tensor`` over all members, and give each member its flat segment of the result.
 
-    :class:`ftrain.comms.protocol.ring.Layout` defines the segments. An aborted operation is not
+    :class:`ftrain.comms.fleet.protocol.ring.ring.Layout` defines the segments. An aborted operation is not
     retried, because their sizes depend on the number of members.
 
     Raises:

@@ -16,10 +16,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from contextlib import contextmanager
 from functools import partial
 
-from ftrain.comms.collectives.counters import LinkTraffic, TrafficTotals
-from ftrain.comms.collectives.rendezvous import RingRendezvous
-from ftrain.comms.collectives.ring import Ring
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import (
     FleetLeftError,
     FtrainError,
@@ -62,10 +58,14 @@ from ftrain.comms.fleet.protocol.peer import (
     Release,
     Switch,
 )
+from ftrain.comms.fleet.protocol.place import Place
+from ftrain.comms.fleet.protocol.ring.ring import OpId
+from ftrain.comms.fleet.ring.counters import LinkTraffic, TrafficTotals
+from ftrain.comms.fleet.ring.rendezvous import RingRendezvous
+from ftrain.comms.fleet.ring.ring import Ring
+from ftrain.comms.fleet.ring.work import Work
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.handshake import Identity
-from ftrain.comms.protocol.place import Place
-from ftrain.comms.protocol.ring import OpId
 
 Make = Callable[[int, int], Work]
 """A part of an operation, given this peer's rank and the number of ranks."""

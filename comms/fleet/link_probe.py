@@ -7,10 +7,10 @@ import socket
 import threading
 from statistics import fmean
 
-from ftrain.comms.collectives.probe import probe
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.messages import LinkMeasured, MeasureLink, Obstacle
-from ftrain.comms.transport.access import Access
+from ftrain.comms.fleet.ring.probe import probe
 
 _CONNECTIONS_MAX = 64
 _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)

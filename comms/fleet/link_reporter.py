@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ftrain.comms.collectives.counters import LinkTraffic
 from ftrain.comms.fleet.protocol.messages import LinkCounters
+from ftrain.comms.fleet.ring.counters import LinkTraffic
 
 _BYTES_MIN = 256 * 1024  # between reports; the time for less is mostly latency
 

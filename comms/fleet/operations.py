@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from ftrain.comms.collectives.part import Operation, Part
-from ftrain.comms.collectives.ring import Ring
-from ftrain.comms.collectives.work import Handle, Work
 from ftrain.comms.errors import FleetChangedError, FtrainError
 from ftrain.comms.fleet.protocol.messages import TAGS_MAX, Counts, Decision, OpState, Stall, Verdict
+from ftrain.comms.fleet.protocol.ring.ring import ChunkId, Kind, OpId
 from ftrain.comms.fleet.protocol.rounds import first_of_tag, next_round, round_of
 from ftrain.comms.fleet.protocol.verdicts import bitmap_of, bits_of
-from ftrain.comms.protocol.ring import ChunkId, Kind, OpId
+from ftrain.comms.fleet.ring.part import Operation, Part
+from ftrain.comms.fleet.ring.ring import Ring
+from ftrain.comms.fleet.ring.work import Handle, Work
 
 _SPARE_MAX = 64
 _IDLE_TIMES = 256  # an idle buffer is freed once the pool has served this many times its size

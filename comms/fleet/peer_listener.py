@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from ftrain.comms.bulk import limit_window
 from ftrain.comms.channel_blocking import BlockingChannel
+from ftrain.comms.fleet.access import Access
+from ftrain.comms.fleet.listener import Connection, Listener
 from ftrain.comms.protocol.handshake import Agreement
-from ftrain.comms.transport.access import Access
-from ftrain.comms.transport.listener import Connection, Listener
 
 
 class PeerListener(Listener):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ftrain.comms.collectives.rendezvous import RingSettings
+from ftrain.comms.fleet.ring.rendezvous import RingSettings
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,16 +24,16 @@ from types import TracebackType
 import torch
 
 from ftrain.comms import wire
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.fleet import Fleet
+from ftrain.comms.fleet.protocol.ring.ring import Kind
 from ftrain.comms.fleet.protocol.shared_state import Content, Offer, Plan, Role, agree
 from ftrain.comms.fleet.protocol.state_messages import StateStep, StateWord
+from ftrain.comms.fleet.ring.work import Work
 from ftrain.comms.fleet.state_fetch import Donor, Fetcher, Found
 from ftrain.comms.fleet.state_server import StateServer
 from ftrain.comms.fleet.state_snapshot import Landing, Snapshot
-from ftrain.comms.protocol.ring import Kind
 
 __all__ = ["Role", "Serving", "Synchronised", "fetch", "serve", "synchronise"]
 

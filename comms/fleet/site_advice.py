@@ -6,7 +6,7 @@ import ipaddress
 
 from ftrain.comms.addresses import is_loopback
 from ftrain.comms.fleet.protocol.messages import Obstacle
-from ftrain.comms.protocol.place import port_address, route_of
+from ftrain.comms.fleet.protocol.place import port_address, route_of
 
 _FIRST, _JOINING = "the first site", "the joining site"
 

@@ -15,8 +15,8 @@ from itertools import count
 
 from ftrain.comms.background import off_loop
 from ftrain.comms.channel import Channel, connect
-from ftrain.comms.collectives.probe import PROBE_BYTES_MAX, ProbeListener
 from ftrain.comms.errors import PeerLostError, RemoteProtocolError
+from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.link_probe import measure_link
 from ftrain.comms.fleet.protocol.messages import (
     CheckSite,
@@ -28,7 +28,9 @@ from ftrain.comms.fleet.protocol.messages import (
     SiteReport,
     View,
 )
+from ftrain.comms.fleet.protocol.place import Place, port_address
 from ftrain.comms.fleet.protocol.plausible import fault_of_check
+from ftrain.comms.fleet.ring.probe import PROBE_BYTES_MAX, ProbeListener
 from ftrain.comms.fleet.site_advice import (
     coordinator_advice,
     inbound_problem,
@@ -37,8 +39,6 @@ from ftrain.comms.fleet.site_advice import (
 )
 from ftrain.comms.protocol.handshake import SITE_CHECK, Identity
 from ftrain.comms.protocol.messages import Notice
-from ftrain.comms.protocol.place import Place, port_address
-from ftrain.comms.transport.access import Access
 
 RATE_S = 3.0  # for each rate; TCP needs ten round trips and more to reach it
 _FAILURES = 2  # in a row, before a site is refused

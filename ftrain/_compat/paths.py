@@ -13,6 +13,8 @@ _NEW_PARENTS = {
         "directory files lazy_files listing lock publisher read_errors retention striping sweep "
         "versions"
     ),
+    ("comms.protocol", "comms.fleet.protocol"): "place",
+    ("comms.protocol", "comms.fleet.protocol.ring"): "chunk_frames piece_frames ring ring_barrier",
     ("comms.protocol", "recovery.protocol.membership"): "directives effects node roster transitions",
     ("launch", "launch.agent"): "output reaper",
     ("launch", "launch.cli"): "doctor inject prune reproducibility transfer",
@@ -59,10 +61,13 @@ PREFIXES = {
     for (old, new), names in _NEW_PARENTS.items()
     for name in names.split()
 } | {
+    "comms.collectives": "comms.fleet.ring",
     "comms.fleet.whereabouts": "comms.fleet.leader_file",
     "comms.membership": "recovery.protocol.membership",
     "comms.membership.protocol": "recovery.protocol.membership",
     "comms.membership._compat": "_compat.last_version",
+    "comms.traffic": "comms.fleet.protocol.traffic",
+    "comms.traffic.protocol": "comms.fleet.protocol.traffic",
     "launch.reporting._compat": "_compat.reporting",
     "runtime.budget.observer": "runtime.step.observers.budget",
     "runtime.check": "runtime.extensions.checks.restart",
@@ -99,7 +104,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.pinned": ("checkpoint.device",),
     "checkpoint.remote.trouble": ("checkpoint.remote.trouble",),
     "checkpoint.spot_checks": ("checkpoint.capture.spot_checks",),
-    "comms.collectives.meeting": ("comms.collectives.rendezvous",),
+    "comms.collectives.meeting": ("comms.fleet.ring.rendezvous",),
     "comms.fleet.absence": ("comms.fleet.link",),
     "comms.fleet.backups": ("comms.fleet.operations",),
     "comms.fleet.farewells": ("comms.fleet.fleet",),
@@ -111,11 +116,9 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.steps": ("comms.fleet.fleet",),
     "recovery.protocol.membership.saving": ("_compat.last_version",),
     "comms.process": ("comms.syscalls", "comms.host_memory"),
-    "comms.protocol.chunk_frames": ("comms.protocol.chunk_frames",),
     "comms.protocol.flush": ("recovery.protocol.membership.flush",),
     "comms.protocol.membership": ("recovery.protocol.membership.membership",),
     "comms.protocol.records": ("recovery.protocol.membership.records",),
-    "comms.protocol.ring": ("comms.protocol.ring",),
     "comms.protocol.saving": (
         "recovery.protocol.membership.saving",
         "recovery.protocol.membership.flush",

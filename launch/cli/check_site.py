@@ -22,6 +22,7 @@ from ftrain.comms.errors import (
     RemoteProtocolError,
     UsageError,
 )
+from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.messages import Direction, SiteReport
 from ftrain.comms.fleet.site_check import (
     SiteChecks,
@@ -30,7 +31,6 @@ from ftrain.comms.fleet.site_check import (
     rate_text,
 )
 from ftrain.comms.protocol.handshake import SITE_CHECK
-from ftrain.comms.transport.access import Access
 from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.schema import DilocoConfig, FleetConfig, FtrainConfig
 from ftrain.launch.cli.site_estimates import Estimates

@@ -31,12 +31,12 @@ from ftrain.comms.environment import (
     user_threads,
 )
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
+from ftrain.comms.fleet.access import announced_address
 from ftrain.comms.job import job_file_name
 from ftrain.comms.process import (
     describe_returncode,
     usable_cores,
 )
-from ftrain.comms.transport.access import announced_address
 from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.schema import FleetConfig, FtrainConfig
 from ftrain.launch.common.console import Console

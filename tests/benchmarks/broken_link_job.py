@@ -15,11 +15,11 @@ from statistics import median
 import torch
 from fleets import RUN, SECRET, Worker, coordinated, networked, networks_work
 
-from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FleetLeftError
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.protocol.peers import Limits
+from ftrain.comms.fleet.ring.rendezvous import RingSettings
 from ftrain.comms.fleet.settings import FleetSettings
 
 WAIT_S = 40.0

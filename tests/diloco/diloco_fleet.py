@@ -23,7 +23,7 @@ from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.protocol.messages import Formation, RestorePlan
 from ftrain.configs.schema import CheckpointConfig, DilocoConfig, FleetConfig, FtrainConfig
 
-sys.path.append(str(Path(__file__).parents[1] / "comms"))
+sys.path.append(str(Path(__file__).parents[1] / "comms/fleet"))
 from fleet_samples import SECRET, Coordinator
 from launching import rows
 

@@ -11,7 +11,7 @@ from pydoc_data.topics import topics
 
 import pytest
 
-sys.path.extend(str(Path(__file__).parents[1] / name) for name in ("integrations", "comms"))
+sys.path.extend(str(Path(__file__).parents[1] / name) for name in ("integrations", "comms/fleet"))
 from framework_runs import FRAMEWORKS, start_python
 from launching import launched, rows, wait_for
 from networks import benchmark

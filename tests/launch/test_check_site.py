@@ -13,8 +13,8 @@ from contextlib import contextmanager
 import pytest
 from s3_server import free_port
 
-from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.fleet.protocol.messages import Direction, SiteReport
+from ftrain.comms.fleet.ring.rendezvous import RingSettings
 from ftrain.configs.schema import DilocoConfig
 from ftrain.launch.cli import site_estimates
 from ftrain.launch.cli.check_site import diloco_modes, estimates_text, parameter_count

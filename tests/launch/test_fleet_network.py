@@ -8,7 +8,7 @@ import pytest
 
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.fleet.protocol.messages import Order, PeerStatus
-from ftrain.comms.protocol.place import Place
+from ftrain.comms.fleet.protocol.place import Place
 from ftrain.launch.common.fleet_job import FleetJob
 from ftrain.launch.coordinator.fleet_coordinator import machine_of
 from ftrain.launch.supervisor import fleet_network

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from launching import Launch, launched, wait_for
 
-sys.path.append(str(Path(__file__).parents[1] / "comms"))
+sys.path.append(str(Path(__file__).parents[1] / "comms/fleet"))
 
 from networks import benchmark
 

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 sys.path.append(str(Path(__file__).parents[1] / "launch"))
-sys.path.append(str(Path(__file__).parents[1] / "comms"))
+sys.path.append(str(Path(__file__).parents[1] / "comms/fleet"))
 from networks import benchmark
 from test_node_namespaces import Host, ip
 

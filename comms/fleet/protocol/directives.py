@@ -16,8 +16,8 @@ from ftrain.comms.fleet.protocol.messages import (
     View,
 )
 from ftrain.comms.fleet.protocol.peers import Peers
+from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.fleet.protocol.plausible import needed
-from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ready import Address
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ftrain.comms.fleet.protocol.messages import Member, Stage, View
 from ftrain.comms.fleet.protocol.peers import Peers
 from ftrain.comms.fleet.protocol.routing import Link
-from ftrain.comms.traffic.protocol.ring_links import ring_pairs
+from ftrain.comms.fleet.protocol.traffic.ring_links import ring_pairs
 
 
 class CorruptionCounter:

@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from ftrain.comms.protocol.place import Place
-from ftrain.comms.protocol.ring import OpId
+from ftrain.comms.fleet.protocol.place import Place
+from ftrain.comms.fleet.protocol.ring.ring import OpId
 
 OPS_MAX = 8192  # operations that a peer may have under way
 TAGS_MAX = 65536

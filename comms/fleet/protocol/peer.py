@@ -24,7 +24,7 @@ from ftrain.comms.fleet.protocol.messages import (
     Stall,
     Terms,
 )
-from ftrain.comms.protocol.place import Place
+from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.protocol.ready import Address, Ready
 
 COORDINATOR = "coordinator"

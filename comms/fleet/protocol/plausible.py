@@ -2,7 +2,7 @@
 
 Their sender holds the secret, so it is broken rather than a stranger.  The first receiver must not
 pass them on.  Numbers are bounded by what fits a ring frame
-(:mod:`ftrain.comms.protocol.chunk_frames`), lists by the most that a sound peer sends.
+(:mod:`ftrain.comms.fleet.protocol.ring.chunk_frames`), lists by the most that a sound peer sends.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from ftrain.comms.fleet.protocol.messages import (
     PeerStatus,
     Verdict,
 )
+from ftrain.comms.fleet.protocol.place import Place, port_address
 from ftrain.comms.fleet.protocol.rounds import steps
-from ftrain.comms.protocol.place import Place, port_address
 
 NUMBER_MAX = 2**31 - 1  # of a view; one a second lasts for 68 years
 _COUNT_MAX = 2**62 - 1

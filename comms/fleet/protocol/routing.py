@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from ftrain.comms.fleet.protocol.messages import Member
-from ftrain.comms.traffic.protocol.ring_links import ring_pairs
+from ftrain.comms.fleet.protocol.traffic.ring_links import ring_pairs
 
 Link = tuple[int, int]
 """The numbers of the sending and the receiving member."""

@@ -15,8 +15,8 @@ from itertools import pairwise
 from ftrain.comms.fleet.protocol.messages import LinkCounters, View
 from ftrain.comms.fleet.protocol.notices import link_recovered_notice, slow_link_notice
 from ftrain.comms.fleet.protocol.routing import Link
+from ftrain.comms.fleet.protocol.traffic.ring_links import ring_pairs
 from ftrain.comms.protocol.messages import Notice
-from ftrain.comms.traffic.protocol.ring_links import ring_pairs
 
 _INTERVALS = 3  # between reports; all of them must agree
 _SLOW_RATIO, _RECOVERED_RATIO = 4.0, 2.0  # the other links' rate over this one's

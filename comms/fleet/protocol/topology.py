@@ -2,8 +2,8 @@
 
 Every chunk passes every link of the ring, so the slowest one is what counts.  Members of one host
 stand together; between hosts links are probed, by one member of each, a few at a time and rarely
-(:mod:`ftrain.comms.traffic.protocol.probing`).  Another order is wanted only if the slowest link
-would be clearly faster (:mod:`ftrain.comms.traffic.protocol.ring_order`); then the ring changes as
+(:mod:`ftrain.comms.fleet.protocol.traffic.probing`).  Another order is wanted only if the slowest link
+would be clearly faster (:mod:`ftrain.comms.fleet.protocol.traffic.ring_order`); then the ring changes as
 it does when somebody joins, which stops nobody.
 
 Finding an order may take seconds in a large fleet, so whoever runs this asks :func:`better_order`
@@ -16,10 +16,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ftrain.comms.fleet.protocol.messages import LinkMeasured, MeasureLink, View
-from ftrain.comms.protocol.place import Place
-from ftrain.comms.traffic.protocol.probing import Member, Probing, ProbingConfig
-from ftrain.comms.traffic.protocol.ring_links import measured_rows
-from ftrain.comms.traffic.protocol.ring_order import best_ring, decide
+from ftrain.comms.fleet.protocol.place import Place
+from ftrain.comms.fleet.protocol.traffic.probing import Member, Probing, ProbingConfig
+from ftrain.comms.fleet.protocol.traffic.ring_links import measured_rows
+from ftrain.comms.fleet.protocol.traffic.ring_order import best_ring, decide
 
 HOSTS_MIN = 3  # with fewer there is one order only
 _UNDER_WAY_BYTES = 3 << 20  # that a ring has for each of its links, by default

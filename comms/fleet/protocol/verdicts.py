@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from ftrain.comms.fleet.protocol.messages import Counts, Decision, OpState, PeerStatus, Verdict
-from ftrain.comms.protocol.ring import OpId
+from ftrain.comms.fleet.protocol.ring.ring import OpId
 
 
 @dataclass(slots=True)

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FtrainError, SessionError
 from ftrain.comms.fleet.collectives import memory
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.operations import FleetOp
-from ftrain.comms.protocol.ring import Kind
+from ftrain.comms.fleet.protocol.ring.ring import Kind
+from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+from ftrain.comms.fleet.ring.work import Work
 from ftrain.runtime.extensions.replicas.buckets import make_buckets
 from ftrain.runtime.extensions.replicas.marks import Marks
 from ftrain.runtime.extensions.replicas.reduced import groups_of, tell_of_reduced

@@ -10,10 +10,10 @@ from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import FleetLeftError, FtrainError, PeerLostError
 from ftrain.comms.fleet.access import Access
+from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.fleet.protocol.shared_state import agree
 from ftrain.comms.fleet.state_fetch import Fetcher, Found, offer_of
 from ftrain.comms.fleet.state_snapshot import Snapshot
-from ftrain.comms.protocol.place import Place
 
 _SILENCE_S = 2.0  # of a member, before others are asked: all wait for this rank meanwhile
 _TIMEOUT_S = 30.0  # with members that do not come to the boundary

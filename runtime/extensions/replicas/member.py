@@ -14,8 +14,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import (
     FleetLeftError,
     PeerLostError,
@@ -23,8 +21,10 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.fleet.operations import FleetOp
 from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.ring.ring import Kind
+from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+from ftrain.comms.fleet.ring.work import Work
 from ftrain.comms.fleet.settings import FleetSettings
-from ftrain.comms.protocol.ring import Kind
 from ftrain.runtime.extensions.replicas.connection import FleetConnection
 from ftrain.runtime.extensions.replicas.connection import FleetPlace as FleetPlace
 from ftrain.runtime.extensions.replicas.gradients import Gathering, Gradients

@@ -12,8 +12,8 @@ from launching import wait_for
 
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.messages import PeerStatus
+from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.protocol.messages import NodeGone, Notice, RankFailure, StopRequest
-from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.cli.commands import main
 from ftrain.launch.common import waits

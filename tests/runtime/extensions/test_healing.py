@@ -12,8 +12,8 @@ import torch
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import CorruptionError, FleetLeftError, PeerLostError, StateError
 from ftrain.comms.fleet.access import Access
+from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.protocol.handshake import Identity
-from ftrain.comms.protocol.place import Place
 from ftrain.runtime.extensions.replicas.healing import Healing
 from ftrain.runtime.extensions.replicas.standing import Standing
 

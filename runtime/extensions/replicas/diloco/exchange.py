@@ -13,13 +13,13 @@ from typing import TypeVar
 import msgspec
 import torch
 
-from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FleetLeftError, SessionError
 from ftrain.comms.fleet.collectives import memory
 from ftrain.comms.fleet.fleet import Make
 from ftrain.comms.fleet.operations import FleetHandle
-from ftrain.comms.protocol.ring import Kind
+from ftrain.comms.fleet.protocol.ring.ring import Kind
+from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
+from ftrain.comms.fleet.ring.work import Work
 from ftrain.runtime.extensions.replicas.connection import FleetConnection
 from ftrain.runtime.extensions.replicas.diloco.outer import OuterState
 from ftrain.runtime.extensions.replicas.diloco.protocol.pacing import planned, rescaled

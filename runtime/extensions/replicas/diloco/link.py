@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.ring.rendezvous import RingSettings
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.extensions.replicas.connection import FleetConnection, FleetPlace

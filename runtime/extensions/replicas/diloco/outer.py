@@ -12,8 +12,8 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.comms.collectives.quantise import Quantisation, Quantiser, Scheme, Scratch
 from ftrain.comms.fleet.collectives import memory
+from ftrain.comms.fleet.ring.quantise import Quantisation, Quantiser, Scheme, Scratch
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.extensions.replicas.diloco.fragments import Fragment
 from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Purpose, Record

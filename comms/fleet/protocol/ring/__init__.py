@@ -1,0 +1,1 @@
+"""A ring's algorithm and frames, without I/O."""

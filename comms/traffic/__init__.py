@@ -1,1 +1,0 @@
-"""Which way bytes go: the order of rings, what links can do, shares of parallel paths."""
