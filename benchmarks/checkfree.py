@@ -26,7 +26,7 @@ import checkfree_pretrained
 from common import FTRAIN, TORCHRUN, LaunchError, Record, launched, print_table, write_results
 from summaries import condensed
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 JOB = Path(__file__).with_name("checkfree_job.py")
 RECOVERY = {"checkfree": "checkfree", "parity": "default", "checkfree_plus": "checkfree_plus"}

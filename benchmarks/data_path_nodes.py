@@ -21,8 +21,8 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.comms import local
 from ftrain.comms.protocol.messages import Notice, Rebuild, Share, VersionId
+from ftrain.comms.transport import local
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.memory import Region, populate

@@ -31,7 +31,7 @@ from common import (
 from detection_overhead import measure_overhead
 from detection_peers import PEERS
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.configs.schema import FaultConfig
 from ftrain.recovery.injection.injector import inject_now
 

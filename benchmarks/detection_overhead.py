@@ -23,8 +23,8 @@ import torch.distributed as dist
 from common import Record, print_table
 
 from ftrain.comms.environment import rank_environment
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.base.collective_kernels import Kernel, Operator, intercepting, keys_below
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry

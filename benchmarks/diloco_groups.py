@@ -35,8 +35,8 @@ from ftrain.comms.fleet.access import run_of
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.server import FleetServer
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import Formation, RestorePlan
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.base.config.resolve import resolve
 
 llama = SimpleNamespace(**runpy.run_path(str(ROOT / "examples" / "llama" / "train.py")))

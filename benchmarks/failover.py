@@ -39,7 +39,7 @@ from common import (
 from wan_net import Quality, Wan
 
 from ftrain.comms.environment import SECRET_VARIABLE
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.recovery.node_file import read_node_files
 
 JOB = Path(__file__).with_name("node_loss_job.py")

@@ -18,11 +18,11 @@ from typing import Any
 
 from common import Record
 
-from ftrain.comms.addresses import bound_address, listen_tcp
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.server import FleetServer, decode_hard
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.store.files import FileStore
+from ftrain.comms.transport.addresses import bound_address, listen_tcp
 
 SECRET = bytes(32)
 RUN = "bench"

@@ -25,7 +25,7 @@ from typing import Any
 
 from common import FTRAIN, Record, print_table, write_results
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 JOB = Path(__file__).with_name("node_loss_job.py")
 NODES = 4

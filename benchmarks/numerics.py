@@ -20,7 +20,7 @@ from common import (
     write_results,
 )
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 JOB = Path(__file__).with_name("numerics_job.py")
 PARTS = ("clean", "cost", "fingerprints", "spike")

@@ -107,7 +107,7 @@ def protected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
     """Measures from a snapshot after the schedule was announced, for whole intervals if the time
     limit allows."""
     import ftrain
-    from ftrain.comms.telemetry import Word
+    from ftrain.comms.monitoring.telemetry import Word
 
     copy_s = training.plain_copy_s()
     session = ftrain.Session(model=training.model, optimizer=training.optimizer, total_steps=10**9)

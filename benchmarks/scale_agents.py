@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.driver import Driver
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol import pacing
@@ -30,6 +29,7 @@ from ftrain.comms.protocol.messages import (
     StoreOpened,
     VersionId,
 )
+from ftrain.comms.transport.channel import Channel, Identity, connect
 from ftrain.recovery.protocol.membership.effects import FinishCaptures, ForkRanks, KillRanks
 from ftrain.recovery.protocol.membership.node import NodeMember
 

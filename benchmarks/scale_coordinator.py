@@ -20,10 +20,10 @@ from common import Record
 from scale_agents import TICK_S, Cluster, Host, Inventory
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import bound_address, listen_tcp
+from ftrain.comms.host.process import allow_many_descriptors
 from ftrain.comms.job import JobSpec, write_job
-from ftrain.comms.process import allow_many_descriptors
 from ftrain.comms.protocol.messages import NodeGone
+from ftrain.comms.transport.addresses import bound_address, listen_tcp
 from ftrain.launch.exporter.collector import JobSource, RunCollector
 from ftrain.runtime.base.config.resolve import resolve
 

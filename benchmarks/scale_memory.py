@@ -17,7 +17,7 @@ from pathlib import Path
 
 from common import FTRAIN, Record, launched, print_table, write_results
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 JOB = Path(__file__).with_name("scale_memory_job.py")
 _STATE_BYTES = 12  # of an element: the weight and AdamW's two moments

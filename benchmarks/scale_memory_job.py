@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ftrain
-from ftrain.comms.channel_blocking import BlockingChannel
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 kind, out = sys.argv[1], Path(sys.argv[5])
 tensors, elements, steps = map(int, sys.argv[2:5])

@@ -25,7 +25,7 @@ from statistics import median
 
 from common import FTRAIN, TORCHRUN, Launch, LaunchError, Record, StepFiles
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.launch.reporting.local_nodes import read_nodes
 from ftrain.recovery.process_usage import usage_of
 

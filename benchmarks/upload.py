@@ -16,7 +16,7 @@ from pathlib import Path
 
 from common import launched, print_table, write_results
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 JOB = """
 import time, torch, ftrain

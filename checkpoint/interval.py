@@ -9,7 +9,7 @@ from math import sqrt
 import msgspec
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.handoff import launch_handoff
+from ftrain.comms.files.handoff import launch_handoff
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 
 _HANDOFF_FILE = "checkpoint-interval"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Generic
 
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.ready import Address, HardT, Machine, Ready
 
 

@@ -24,8 +24,8 @@ from torch.distributed.elastic.rendezvous.api import (
     RendezvousTimeoutError,
 )
 
-from ftrain.comms.addresses import is_loopback, loopback_behind, parse_address
 from ftrain.comms.errors import UsageError
+from ftrain.comms.transport.addresses import is_loopback, loopback_behind, parse_address
 from ftrain.launch.supervisor.torchrun_options import with_port
 from ftrain.launch.worker.tcp_store import make_store
 

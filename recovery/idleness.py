@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import QuietRank
 from ftrain.comms.protocol.phases import Where
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.process_usage import Usage
 from ftrain.recovery.protocol.watchdog import RankSample, Stillness
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.process import pid_namespace, start_ticks
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.host.process import pid_namespace, start_ticks
 from ftrain.comms.wire import BAD_INPUT
 
 

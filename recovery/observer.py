@@ -17,6 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from ftrain.comms.monitoring.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import (
     QuietRank,
     ReplicaDigest,
@@ -25,7 +26,6 @@ from ftrain.comms.protocol.diagnosis_messages import (
 )
 from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Phase, Where
-from ftrain.comms.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.idleness import IdleTracker
 from ftrain.recovery.process_usage import Usage, children_since, usage_of

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import StalledRank
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.protocol.watchdog import RankSample, Stillness
 
 _FROZEN_NS = 1_000_000_000  # without a heartbeat

@@ -69,7 +69,7 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_view
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError, UsageError
-from ftrain.comms.paths import require_local_path
+from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.runtime.base.patching.catalog import DCP_READER, check

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.errors import NumericsError, SkipError
-from ftrain.comms.handoff import run_handoff
+from ftrain.comms.files.handoff import run_handoff
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.runtime.base.patching.catalog import IN_PLACE, missing
 from ftrain.runtime.base.rank_process import Launcher, is_loaded, set_launcher

@@ -12,14 +12,14 @@ import xxhash
 
 from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.header import PAGE_BYTES, sealed_header
-from ftrain.comms.channel import Channel
 from ftrain.comms.errors import (
     CorruptionError,
     FtrainError,
     StateError,
 )
-from ftrain.comms.process import run_in_background
+from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import RoundId, VersionId
+from ftrain.comms.transport.channel import Channel
 from ftrain.snapshot.digest_index import DigestIndex
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.network import Network

@@ -17,8 +17,8 @@ from typing import Any
 
 from ftrain.checkpoint.pinning import Lock, PinnedPieces, piece_ranges
 from ftrain.comms.errors import MemoryShortError, PeerLostError, RemoteProtocolError, StateError
-from ftrain.comms.local import LocalSocket, close_all, connect_local
 from ftrain.comms.protocol.messages import Held, VersionId
+from ftrain.comms.transport.local import LocalSocket, close_all, connect_local
 from ftrain.snapshot.memory import map_fd, map_image, map_undumped, populate
 from ftrain.snapshot.pages import bound_numa_node
 from ftrain.snapshot.progress import SILENCE_S_MAX

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES, sealed_header
-from ftrain.comms.channel import Channel, Identity, connect_blocking
 from ftrain.comms.errors import CorruptionError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.transport.channel import Channel, Identity, connect_blocking
 from ftrain.snapshot.client import OpenedImage
 from ftrain.snapshot.memory import map_lazily
 from ftrain.snapshot.protocol.messages import FetchDone, FetchedImage, FetchRequest, Working

@@ -20,11 +20,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from ftrain.checkpoint.formats.digest import digest_of
-from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, MemoryShortError, StateError
-from ftrain.comms.file_size_limit import advice_for
+from ftrain.comms.host.file_size_limit import advice_for
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.messages import Notice, VersionId
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.memory import in_words, map_undumped, populate
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.pages import SpillCheck, place_range

@@ -20,7 +20,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.process import run_in_background
+from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.snapshot.lanes import BACKGROUND_LANES_MAX, Lanes
 from ftrain.snapshot.protocol.messages import (

@@ -15,11 +15,11 @@ from itertools import count
 from ftrain.checkpoint.protocol.commit import Committed, VersionCommit
 from ftrain.checkpoint.protocol.coverage import Coverage
 from ftrain.checkpoint.protocol.tree_vote import SideVote, VotesSeen
-from ftrain.comms.channel import Identity, connect
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import AuthenticationError, FtrainError, RemoteProtocolError
 from ftrain.comms.protocol.messages import Sealed, SealedSeen, VersionId
 from ftrain.comms.protocol.ready import Address
+from ftrain.comms.transport.channel import Identity, connect
 from ftrain.snapshot.protocol import protection
 from ftrain.snapshot.protocol.messages import Peer, SetGroup, Standing, Whereabouts
 from ftrain.snapshot.protocol.schedule import Schedule, Wish

@@ -17,9 +17,9 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import Writers
-from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, StateError
 from ftrain.comms.protocol.messages import VersionId, WriteTask
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.flush import (
     FileWriters,
     Written,

@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from queue import SimpleQueue
 from typing import TypeVar
 
-from ftrain.comms.process import run_in_background, usable_cores
+from ftrain.comms.host.process import run_in_background, usable_cores
 
 LANES_MAX = 64
 BACKGROUND_LANES_MAX = 16  # they also share the memory bandwidth with training

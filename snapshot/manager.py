@@ -15,19 +15,24 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any
 
-from ftrain.comms.addresses import bound_address, format_address, listen_tcp, parse_address
-from ftrain.comms.channel import Channel, Identity, serve
-from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
-from ftrain.comms.links import LocalLink
-from ftrain.comms.local import LocalSocket, from_descriptor
-from ftrain.comms.process import (
+from ftrain.comms.files.disk_faults import obey_disk_faults
+from ftrain.comms.host.process import (
     allow_many_descriptors,
     die_with_parent,
     ignore_stop_signals,
     set_oom_score_adj,
 )
 from ftrain.comms.protocol.messages import Held, HeldParity, NodeMemory, Notice, VersionId
+from ftrain.comms.transport.addresses import (
+    bound_address,
+    format_address,
+    listen_tcp,
+    parse_address,
+)
+from ftrain.comms.transport.channel import Channel, Identity, serve
+from ftrain.comms.transport.links import LocalLink
+from ftrain.comms.transport.local import LocalSocket, from_descriptor
 from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.counts import CountsReporter
 from ftrain.snapshot.fetch import serve_fetch

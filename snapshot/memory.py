@@ -16,9 +16,9 @@ from contextlib import suppress
 
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.file_size_limit import advice_for
-from ftrain.comms.host_memory import available_memory_bytes, host_memory
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.file_size_limit import advice_for
+from ftrain.comms.host.host_memory import available_memory_bytes, host_memory
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.snapshot.pages import (
     ALLOW_MBIND,
     SpillCheck,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.host_memory import host_memory
+from ftrain.comms.host.host_memory import host_memory
 from ftrain.comms.protocol.messages import MemoryLevel, NodeMemory
 from ftrain.snapshot import memory_text
 from ftrain.snapshot.memory import held_bytes, in_words

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ftrain.comms.process import oom_kills
+from ftrain.comms.host.process import oom_kills
 from ftrain.snapshot.memory_planner import MemoryPlanner
 
 _POLL_S_MIN, _POLL_S_MAX = 0.02, 1.0

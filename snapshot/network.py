@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
-from ftrain.comms.addresses import (
+from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
+from ftrain.comms.transport.addresses import (
     bound_address,
     check_interfaces,
     format_address,
@@ -20,9 +21,8 @@ from ftrain.comms.addresses import (
     listen_tcp,
     parse_address,
 )
-from ftrain.comms.bulk import WINDOW_BYTES
-from ftrain.comms.channel import Identity
-from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
+from ftrain.comms.transport.bulk import WINDOW_BYTES
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.source import TIMEOUT_S, Source
 
 SourceOf = Callable[[int], Source]

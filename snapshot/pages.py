@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ftrain.comms.host_memory import available_memory_bytes, unused_bytes
-from ftrain.comms.kernel_files import read_text
-from ftrain.comms.numa import has_gpu_nodes, memory_nodes, node_cpus, node_meminfo
+from ftrain.comms.host.host_memory import available_memory_bytes, unused_bytes
+from ftrain.comms.host.kernel_files import read_text
+from ftrain.comms.host.numa import has_gpu_nodes, memory_nodes, node_cpus, node_meminfo
 
 ALLOW_MBIND = "give the container the capability SYS_NICE (docker run --cap-add SYS_NICE)"
 

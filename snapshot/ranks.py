@@ -19,10 +19,10 @@ from ftrain.comms.errors import (
     MemoryShortError,
     StateError,
 )
-from ftrain.comms.links import LocalLink
-from ftrain.comms.local import LocalSocket, accept_local, listen_local
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.transport.links import LocalLink
+from ftrain.comms.transport.local import LocalSocket, accept_local, listen_local
 from ftrain.snapshot.fetcher import Fetcher
 from ftrain.snapshot.memory import Region, in_words
 from ftrain.snapshot.memory_planner import MemoryPlanner

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.errors import PeerLostError, RemoteProtocolError
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
+from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.snapshot.handover import HandoverWriter
 from ftrain.snapshot.network import Network
 from ftrain.snapshot.protocol.messages import Flush, Flushed, FlushProgress, FlushRefused

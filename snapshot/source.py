@@ -8,8 +8,6 @@ from typing import TypeVar
 import xxhash
 
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES
-from ftrain.comms.channel import Identity, connect_blocking
-from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import (
     CorruptionError,
     FtrainError,
@@ -18,6 +16,8 @@ from ftrain.comms.errors import (
     StateError,
 )
 from ftrain.comms.protocol.messages import RoundId, VersionId
+from ftrain.comms.transport.channel import Identity, connect_blocking
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 from ftrain.snapshot.parity.layout import ImageRow, NodeRow
 from ftrain.snapshot.protocol.messages import (
     BundleAnswer,

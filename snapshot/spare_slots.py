@@ -13,10 +13,10 @@ from contextlib import suppress
 
 import msgspec
 
-from ftrain.comms.background import FileQueue, off_loop
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.handoff import SPARE_POLL_S, Handoff
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.files.background import FileQueue, off_loop
+from ftrain.comms.files.handoff import SPARE_POLL_S, Handoff
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.snapshot.memory import Budget, allocate, map_fd, populate
 
 _SIZES = "slot-sizes"

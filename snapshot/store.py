@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from ftrain.checkpoint.formats.header import RECORD_BYTES, ImageState, read_record, sealed_header
 from ftrain.checkpoint.formats.image import ImageReader, held_of, small_image
 from ftrain.comms.errors import CorruptionError, MemoryShortError, RemoteProtocolError, StateError
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.messages import Held, Sealed, Share, VersionId
-from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.frozen_blocks import FrozenBlocks
 from ftrain.snapshot.lanes import Cores
 from ftrain.snapshot.memory import Budget, Region, allocate

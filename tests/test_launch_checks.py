@@ -7,7 +7,7 @@ import pytest
 from launch_checks import EXACT_IF_REPEATED, Expected, check_launch
 from launching import PATIENT, with_settings
 
-from ftrain.comms.addresses import parse_address
+from ftrain.comms.transport.addresses import parse_address
 from ftrain.launch.reporting.schedule import duration_text
 
 PLACE = {"node": 0, "incarnation": 1, "first_rank": 0}

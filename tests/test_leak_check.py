@@ -11,7 +11,7 @@ from pathlib import Path
 PLANTED = '''
 import os, socket, subprocess, sys, threading, mmap
 import pytest
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.syscalls import memfd_create
 
 kept = []
 

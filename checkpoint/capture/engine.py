@@ -63,7 +63,7 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import FtrainError, MemoryShortError, PeerLostError
-from ftrain.comms.process import let_others_run_on
+from ftrain.comms.host.process import let_others_run_on
 from ftrain.comms.protocol.messages import Share, VersionId
 
 # Without giving up the GIL: to get it back may take longer than it does.

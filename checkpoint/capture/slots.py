@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Protocol
 
-from ftrain.comms.process import let_others_run_on
+from ftrain.comms.host.process import let_others_run_on
 from ftrain.comms.protocol.messages import Held, VersionId
 
 SLOTS_IN_USE = "all slots that the memory plan allows are in use"  # a denial that is no news

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
 
-from ftrain.comms.process import let_others_run_on
+from ftrain.comms.host.process import let_others_run_on
 
 _THREADS_MAX = 8  # more add little: memory bandwidth is the limit
 _THREAD_BYTES_MIN = 16 * 1024 * 1024  # less is not worth waking a thread

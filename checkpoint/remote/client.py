@@ -21,12 +21,13 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreSetup,
     StoreTold,
 )
-from ftrain.comms import errors, local
+from ftrain.comms import errors
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import ObjectStoreError, StoreUnreachableError
-from ftrain.comms.links import LocalLink
-from ftrain.comms.process import describe_returncode, scheduler_times_s, start_module
-from ftrain.comms.process_handle import ProcessHandle
+from ftrain.comms.host.process import describe_returncode, scheduler_times_s, start_module
+from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.transport import local
+from ftrain.comms.transport.links import LocalLink
 
 Watch = Callable[[int, Callable[[int], None]], None]
 

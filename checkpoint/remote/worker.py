@@ -47,13 +47,13 @@ from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, FtrainError, PeerLostError, RemoteProtocolError
-from ftrain.comms.local import LocalSocket, close_all, from_descriptor
-from ftrain.comms.process import (
+from ftrain.comms.host.process import (
     die_with_parent,
     ignore_stop_signals,
     lower_priority,
     set_oom_score_adj,
 )
+from ftrain.comms.transport.local import LocalSocket, close_all, from_descriptor
 
 _NICE = 19
 _OOM_SCORE = 500  # the first to go: what it does can be done again

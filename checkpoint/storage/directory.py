@@ -16,7 +16,7 @@ from pathlib import Path
 from ftrain.checkpoint.storage.files import NewFile, sync_folder
 from ftrain.checkpoint.storage.read_errors import retrying
 from ftrain.comms.errors import FtrainError, RunDirectoryError
-from ftrain.comms.file_size_limit import advice_for
+from ftrain.comms.host.file_size_limit import advice_for
 
 CLAIM_SUFFIX = ".claim"
 _KEPT = frozenset({errno.ENOENT, errno.ENOTEMPTY, errno.EEXIST})  # not empty, or gone

@@ -22,8 +22,8 @@ from typing import Protocol, Self
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.storage.read_errors import retrying
 from ftrain.checkpoint.storage.read_errors import unreadable as unreadable
-from ftrain.comms.disk_faults import before_read, before_write
 from ftrain.comms.errors import CorruptionError
+from ftrain.comms.files.disk_faults import before_read, before_write
 
 _READ_BYTES = 256 * 1024  # at once: what was read is still in the core's cache when hashed
 _REFUSALS = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS})

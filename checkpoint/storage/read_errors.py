@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ftrain.comms.errors import CorruptionError, RunDirectoryError
-from ftrain.comms.process import NO_DESCRIPTOR
+from ftrain.comms.host.process import NO_DESCRIPTOR
 
 _T = TypeVar("_T")
 

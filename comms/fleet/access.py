@@ -11,11 +11,17 @@ import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
-from ftrain.comms.addresses import WILDCARDS, format_address, parse_address, split_host, tune
-from ftrain.comms.channel_blocking import BlockingChannel, authenticate, unreachable
 from ftrain.comms.errors import ProtocolError
 from ftrain.comms.fleet.protocol.place import port_address, route_of
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Agreement, ClientHandshake, Identity
+from ftrain.comms.transport.addresses import (
+    WILDCARDS,
+    format_address,
+    parse_address,
+    split_host,
+    tune,
+)
+from ftrain.comms.transport.channel_blocking import BlockingChannel, authenticate, unreachable
 from ftrain.comms.transport.shared_port import route_prefix, route_socket_name
 
 _CREDENTIALS = struct.Struct("=iII")  # SO_PEERCRED: process, user and group
@@ -72,7 +78,7 @@ class Access:
     def connect(self, address: str, timeout_s: float) -> BlockingChannel:
         """Connect to a listener: directly if it is on this host, and else over TCP.
 
-        Raises as :func:`~ftrain.comms.channel_blocking.connect_blocking`.
+        Raises as :func:`~ftrain.comms.transport.channel_blocking.connect_blocking`.
         """
         deadline_s = time.monotonic() + timeout_s
         try:

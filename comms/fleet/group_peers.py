@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ftrain.comms import wire
-from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.peer_listener import PeerListener
 from ftrain.comms.fleet.protocol.group_barrier import GroupBarrier, told_by
 from ftrain.comms.fleet.protocol.ring.ring import OpId
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 _FOR_EVER_S = 1e8  # nothing is said while nothing is under way
 _CONNECT_S = 30.0

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.errors import PeerLostError
+from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.store.base import Leader
 from ftrain.comms.wire import BAD_INPUT
 

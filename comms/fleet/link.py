@@ -8,7 +8,6 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import (
     AuthenticationError,
@@ -20,6 +19,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.fleet.protocol.messages import FleetDirective, MeasureLink
 from ftrain.comms.fleet.protocol.peer import FleetPeer
 from ftrain.comms.fleet.protocol.plausible import fault_of_directive
+from ftrain.comms.transport.channel import Channel, Identity, connect
 
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.3
 _CONNECT_S = 3.0  # for four round trips

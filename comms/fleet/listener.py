@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
-from ftrain.comms.addresses import format_address, is_loopback, listen_tcp, tune
-from ftrain.comms.channel_blocking import authenticate
 from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
 from ftrain.comms.fleet.access import Access, local_name
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Agreement, ServerHandshake
+from ftrain.comms.transport.addresses import format_address, is_loopback, listen_tcp, tune
+from ftrain.comms.transport.channel_blocking import authenticate
 from ftrain.comms.transport.shared_port import (
     accept_offer,
     is_offer,

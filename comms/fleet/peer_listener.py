@@ -5,11 +5,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
-from ftrain.comms.bulk import limit_window
-from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.listener import Connection, Listener
 from ftrain.comms.protocol.handshake import Agreement
+from ftrain.comms.transport.bulk import limit_window
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 
 class PeerListener(Listener):

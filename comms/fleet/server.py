@@ -10,7 +10,6 @@ from contextlib import suppress
 
 import msgspec
 
-from ftrain.comms.channel import Channel, Identity, Server, serve
 from ftrain.comms.errors import (
     FtrainError,
     LeadershipLostError,
@@ -34,6 +33,7 @@ from ftrain.comms.fleet.site_check import SiteChecks
 from ftrain.comms.protocol.handshake import SITE_CHECK
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.ready import Announce
+from ftrain.comms.transport.channel import Channel, Identity, Server, serve
 from ftrain.comms.transport.tls import server_context
 from ftrain.comms.wire import BAD_INPUT
 

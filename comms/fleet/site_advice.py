@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 
-from ftrain.comms.addresses import is_loopback
 from ftrain.comms.fleet.protocol.messages import Obstacle
 from ftrain.comms.fleet.protocol.place import port_address, route_of
+from ftrain.comms.transport.addresses import is_loopback
 
 _FIRST, _JOINING = "the first site", "the joining site"
 

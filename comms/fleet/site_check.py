@@ -13,9 +13,8 @@ from collections.abc import Callable
 from contextlib import aclosing, closing, suppress
 from itertools import count
 
-from ftrain.comms.background import off_loop
-from ftrain.comms.channel import Channel, connect
 from ftrain.comms.errors import PeerLostError, RemoteProtocolError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.link_probe import measure_link
 from ftrain.comms.fleet.protocol.messages import (
@@ -39,6 +38,7 @@ from ftrain.comms.fleet.site_advice import (
 )
 from ftrain.comms.protocol.handshake import SITE_CHECK, Identity
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.transport.channel import Channel, connect
 
 RATE_S = 3.0  # for each rate; TCP needs ten round trips and more to reach it
 _FAILURES = 2  # in a row, before a site is refused
@@ -254,7 +254,7 @@ async def check_site(
 ) -> SiteReport:
     """Have the coordinator check this host, whose ``access`` has a :func:`checker_identity`.
 
-    Raises UsageError if this host can't listen, and as :func:`~ftrain.comms.channel.connect`.
+    Raises UsageError if this host can't listen, and as :func:`~ftrain.comms.transport.channel.connect`.
     """
     with closing(ProbeListener(access)) as stand_in:
         request = CheckSite(stand_in.place, coordinator, ranks, connections)

@@ -15,12 +15,12 @@ from dataclasses import dataclass
 import xxhash
 
 from ftrain.comms import wire
-from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import CorruptionError, FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.shared_state import BlockId, Content, Offer, Plan, Role, agree
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer, StateAsk, StateContent
 from ftrain.comms.fleet.state_snapshot import CONTENT_BYTES_MAX, Landing, Snapshot
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 _DONORS_MAX = 16  # at a time
 

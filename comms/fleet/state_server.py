@@ -10,12 +10,12 @@ import threading
 from collections.abc import Callable
 from types import TracebackType
 
-from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.peer_listener import PeerListener
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer, StateAsk
 from ftrain.comms.fleet.state_snapshot import Snapshot
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 Find = Callable[[str], Snapshot | StateAnswer | None]
 """What there is under a name; else what to say instead, if there is more to say than that."""

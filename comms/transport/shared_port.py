@@ -25,9 +25,9 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
-from ftrain.comms.addresses import WILDCARDS, format_address, listen_tcp
 from ftrain.comms.errors import PeerLostError, UsageError
 from ftrain.comms.protocol.handshake import is_cleartext, is_tls
+from ftrain.comms.transport.addresses import WILDCARDS, format_address, listen_tcp
 from ftrain.comms.transport.strangers import Strangers, source_of
 
 _ROUTE_BYTES = 8  # random ones, so that only who was told a listener's address reaches it

@@ -19,8 +19,8 @@ from functools import cache
 from typing import Any, NoReturn
 
 from ftrain.comms.errors import FtrainError, LocalProtocolError, PeerLostError
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.handshake import Agreement, Handshake, ServerHandshake, is_cleartext
-from ftrain.comms.syscalls import memfd_create
 
 _RECORD_BYTES = 16 * 1024  # of plaintext in a TLS record, at most
 _BATCH_BYTES = 1024 * 1024  # for one system call: a ring's chunk

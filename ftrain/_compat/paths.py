@@ -13,6 +13,18 @@ _NEW_PARENTS = {
         "directory files lazy_files listing lock publisher read_errors retention striping sweep "
         "versions"
     ),
+    ("comms", "comms.files"): (
+        "atomic_file background disk_faults handoff paths"
+    ),
+    ("comms", "comms.host"): (
+        "file_size_limit host_memory kernel_files numa process process_handle source_files syscalls"
+    ),
+    ("comms", "comms.monitoring"): (
+        "events fingerprints rank_tables telemetry"
+    ),
+    ("comms", "comms.transport"): (
+        "addresses bulk channel channel_blocking links local"
+    ),
     ("comms.protocol", "comms.fleet.protocol"): "place",
     ("comms.protocol", "comms.fleet.protocol.ring"): "chunk_frames piece_frames ring ring_barrier",
     ("comms.protocol", "recovery.protocol.membership"): "directives effects node roster transitions",
@@ -115,7 +127,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
     "recovery.protocol.membership.saving": ("_compat.last_version",),
-    "comms.process": ("comms.syscalls", "comms.host_memory"),
+    "comms.host.process": ("comms.host.syscalls", "comms.host.host_memory"),
     "comms.protocol.flush": ("recovery.protocol.membership.flush",),
     "comms.protocol.membership": ("recovery.protocol.membership.membership",),
     "comms.protocol.records": ("recovery.protocol.membership.records",),

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
@@ -28,6 +27,7 @@ from ftrain.comms.protocol.messages import (
     OpenStore,
     RepairOrder,
 )
+from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.agent.oversized import post_what_fits
 from ftrain.launch.common.leader_address import coordinator_channel
 from ftrain.launch.common.upload_orders import UploadCancel, UploadOrder

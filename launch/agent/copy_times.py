@@ -6,8 +6,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import Formation, MemoryLevel, NodeReport, VersionId
-from ftrain.comms.telemetry import TelemetryPage, Word
 
 
 class CopyTimes:

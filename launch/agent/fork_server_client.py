@@ -9,12 +9,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ftrain.comms.addresses import gloo_environment
-from ftrain.comms.background import BRIEF_S, FileQueue, off_loop
 from ftrain.comms.environment import inherited_environment
-from ftrain.comms.handoff import SPARE_POLL_S, launch_handoff
+from ftrain.comms.files.background import BRIEF_S, FileQueue, off_loop
+from ftrain.comms.files.handoff import SPARE_POLL_S, launch_handoff
 from ftrain.comms.job import JobSpec
-from ftrain.comms.local import close_all
+from ftrain.comms.transport.addresses import gloo_environment
+from ftrain.comms.transport.local import close_all
 from ftrain.launch.agent.helper_process import HelperProcess
 from ftrain.launch.agent.rank_environment import server_environment
 from ftrain.launch.agent.reaper import Reaper

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.launch.agent.nvml import Nvml, Usage
 from ftrain.launch.common.formatting import size_text
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from ftrain.comms.process import describe_exit
+from ftrain.comms.host.process import describe_exit
 from ftrain.comms.protocol.messages import OpenStore, StoreOpened
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.reaper import Reaper

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from ftrain.comms.background import FileQueue
 from ftrain.comms.environment import inherited_environment
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import HardwareFinding
 from ftrain.launch.common.hardware import INFINIBAND, GpuReader, read_ports
 from ftrain.recovery.protocol.hardware import GpuState, PortState, gpus_of_job

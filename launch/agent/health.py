@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from ftrain.comms.environment import inherited_environment
-from ftrain.comms.process import describe_exit
+from ftrain.comms.host.process import describe_exit
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.common.health_command import health_arguments

@@ -10,9 +10,9 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ftrain.comms import local
-from ftrain.comms.links import LocalLink
-from ftrain.comms.process import describe_exit
+from ftrain.comms.host.process import describe_exit
+from ftrain.comms.transport import local
+from ftrain.comms.transport.links import LocalLink
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.common.cannot_start import crash_loop_text
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.comms.background import off_loop
-from ftrain.comms.handoff import SPARE_POLL_S, run_handoff
+from ftrain.comms.files.background import off_loop
+from ftrain.comms.files.handoff import SPARE_POLL_S, run_handoff
 from ftrain.configs.schema import FtrainConfig
 from ftrain.runtime.extensions.fast_restart.cache.places import announced_results
 from ftrain.runtime.extensions.fast_restart.compiler.files import (

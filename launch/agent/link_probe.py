@@ -7,8 +7,6 @@ import errno
 import time
 from contextlib import suppress
 
-from ftrain.comms.addresses import format_address, listen_tcp
-from ftrain.comms.channel import Channel, Identity, Server, connect
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
@@ -19,6 +17,8 @@ from ftrain.comms.protocol.diagnosis_messages import (
     ProbeOrder,
     ProbeResult,
 )
+from ftrain.comms.transport.addresses import format_address, listen_tcp
+from ftrain.comms.transport.channel import Channel, Identity, Server, connect
 
 # PROBE_BYTES in all. The first chunks are small, so that a very slow link does not look cut.
 _CHUNKS = [ProbeData(bytes(PROBE_BYTES >> shift)) for shift in (8, 8, 7, 6, 5, *[4] * 15)]

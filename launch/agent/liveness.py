@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.comms.process import scheduler_times_s, stat_fields
+from ftrain.comms.host.process import scheduler_times_s, stat_fields
 
 POLL_S = 0.25
 _BUSY_SHARE = 0.02  # of a poll; an idle event loop or a thread that waits for the GIL uses less

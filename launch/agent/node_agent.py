@@ -16,12 +16,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms.background import FileQueue
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import FtrainError, UsageError
-from ftrain.comms.host_memory import host_memory
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.host.host_memory import host_memory
+from ftrain.comms.host.process import STOP_SIGNALS, allow_many_descriptors, die_with_parent
 from ftrain.comms.job import JobSpec, is_current, job_file_name, read_job
-from ftrain.comms.process import STOP_SIGNALS, allow_many_descriptors, die_with_parent
 from ftrain.comms.protocol.messages import HardwareFinding
 from ftrain.comms.protocol.pacing import report_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient

@@ -20,9 +20,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from ftrain.comms.background import FileQueue
 from ftrain.comms.environment import relayed_outputs
 from ftrain.comms.errors import UsageError
+from ftrain.comms.files.background import FileQueue
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.agent.lines import Lines, TerminalLines
 from ftrain.launch.agent.peer_errors import PeerErrorFilter

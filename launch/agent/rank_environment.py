@@ -15,8 +15,8 @@ from ftrain.comms.environment import (
     user_threads,
     variable,
 )
+from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
-from ftrain.comms.process import usable_cores
 from ftrain.comms.protocol.messages import Formation, NodePlace
 from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.common.devices import virtual_device

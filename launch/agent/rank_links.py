@@ -7,7 +7,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.local import LocalSocket, abstract_name, accept_local, close_all, listen_local
+from ftrain.comms.transport.local import (
+    LocalSocket,
+    abstract_name,
+    accept_local,
+    close_all,
+    listen_local,
+)
 
 
 class RankLinks:

@@ -9,11 +9,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from functools import partial
 
-from ftrain.comms.background import FileQueue
 from ftrain.comms.driver import Driver
 from ftrain.comms.environment import CONTEXT_VARIABLE
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
-from ftrain.comms.local import close_all
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -23,6 +22,7 @@ from ftrain.comms.protocol.messages import (
     StandbyState,
     WarmState,
 )
+from ftrain.comms.transport.local import close_all
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.gpu_memory import GpuMemory, open_gpu_memory

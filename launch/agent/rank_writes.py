@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from ftrain.comms.monitoring.telemetry import Phase, Word
 from ftrain.comms.protocol.messages import Repair, VersionId
-from ftrain.comms.telemetry import Phase, Word
 from ftrain.launch.agent.ranks import RankGroup
 from ftrain.recovery.protocol.membership.node import NodeMember
 

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.fingerprints import read_result
+from ftrain.comms.host.process import OomKills, describe_exit, oom_kills
 from ftrain.comms.job import JobSpec
-from ftrain.comms.process import OomKills, describe_exit, oom_kills
+from ftrain.comms.monitoring.fingerprints import read_result
+from ftrain.comms.monitoring.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.comms.protocol.error_classes import (
     ErrorClass,
     abort_error,
@@ -36,7 +37,6 @@ from ftrain.comms.protocol.messages import (
     Updates,
     VersionId,
 )
-from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.worker.rank_main import RankError, read_error_file

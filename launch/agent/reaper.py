@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from ftrain.comms.process import become_subreaper, start_module, stat_fields
+from ftrain.comms.host.process import become_subreaper, start_module, stat_fields
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.agent.rank_helpers import may_flush
 from ftrain.launch.common.children import children_of, ended_child, signal_child

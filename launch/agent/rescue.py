@@ -21,12 +21,12 @@ from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.ownership import Ownership
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.comms.background import off_loop
-from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.errors import FtrainError, IncompleteError, StateError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, TransferKind, VersionId
 from ftrain.comms.protocol.waits import TransferMeter, Wait, stall_limit
+from ftrain.comms.transport.channel import Channel, Identity, connect
 from ftrain.launch.common.events import WaitEvent
 from ftrain.launch.common.restorable import restorable
 from ftrain.launch.common.waits import WaitFile, WaitTracker

@@ -12,11 +12,11 @@ from typing import Any
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import UsageError
-from ftrain.comms.handoff import launch_handoff
+from ftrain.comms.files.handoff import launch_handoff
+from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
-from ftrain.comms.local import abstract_name
-from ftrain.comms.process import usable_cores
 from ftrain.comms.protocol.messages import Formation, MemoryLevel
+from ftrain.comms.transport.local import abstract_name
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.agent.helper_process import HelperProcess
 from ftrain.launch.agent.rank_environment import place_of

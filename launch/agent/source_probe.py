@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from ftrain.comms.channel import Identity, connect
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
+from ftrain.comms.transport.channel import Identity, connect
 from ftrain.recovery.protocol.membership.node import NodeMember
 
 _EVERY_S = 1.0

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import asdict, astuple
 from functools import partial
 
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import Formation, StandbyState, WarmState
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.ranks import LocalRank, RankGroup

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Transfer, TransferKind
 from ftrain.comms.protocol.waits import TransferMeter
-from ftrain.comms.telemetry import Word
 from ftrain.launch.agent.ranks import RankGroup
 from ftrain.snapshot.protocol.messages import FlushProgress, RebuildProgress
 

@@ -12,8 +12,6 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
-from ftrain.comms.addresses import format_address, listen_tcp, parse_address, set_congestion
-from ftrain.comms.channel import Channel, Identity, serve
 from ftrain.comms.environment import SECRET_VARIABLE, secret_from_environment
 from ftrain.comms.errors import (
     AuthenticationError,
@@ -31,6 +29,13 @@ from ftrain.comms.fleet.site_check import (
     rate_text,
 )
 from ftrain.comms.protocol.handshake import SITE_CHECK
+from ftrain.comms.transport.addresses import (
+    format_address,
+    listen_tcp,
+    parse_address,
+    set_congestion,
+)
+from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.schema import DilocoConfig, FleetConfig, FtrainConfig
 from ftrain.launch.cli.site_estimates import Estimates

@@ -16,7 +16,7 @@ from typing import Any
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import UsageError
-from ftrain.comms.process import python_command
+from ftrain.comms.host.process import python_command
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.launchers import launcher_of
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch

@@ -18,11 +18,11 @@ from pathlib import Path
 import ftrain
 from ftrain.checkpoint.storage.files import takes_direct_io
 from ftrain.comms.errors import StateError, UsageError
-from ftrain.comms.host_memory import available_memory_bytes
-from ftrain.comms.numa import memory_nodes
-from ftrain.comms.process import become_subreaper
-from ftrain.comms.process_handle import ProcessHandle
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.host.numa import memory_nodes
+from ftrain.comms.host.process import become_subreaper
+from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
 from ftrain.runtime.base.config.installation import require_hydra

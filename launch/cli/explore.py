@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import ConfigError, RunDirectoryError, UsageError
-from ftrain.comms.paths import require_local_path
+from ftrain.comms.files.paths import require_local_path
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.exploration.explorer import Explorer, Settings
 from ftrain.launch.reporting.exploration import FOUND, NONE_FOUND

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import ftrain
 from ftrain.comms.errors import UsageError
-from ftrain.comms.paths import require_local_path
+from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.supervisor.options import Parser
 
 _EXAMPLES = Path(ftrain.__file__).with_name("examples")

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.paths import require_local_path
+from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
 from ftrain.launch.reporting.exploration import RESULT_FILE, read_exploration
 from ftrain.launch.reporting.report import show_report

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from ftrain.comms.addresses import check_interfaces
 from ftrain.comms.errors import UsageError
-from ftrain.comms.process import STOP_SIGNALS
+from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.transport.addresses import check_interfaces
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.formatting import age_text, size_text, table_text
 from ftrain.launch.selftest.results import Host, Report

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from ftrain.checkpoint.formats.dtypes import ITEM_BYTES
 from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
-from ftrain.comms.paths import require_local_path
+from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.common.checkpoint_location import is_address, new_place, open_place
 from ftrain.launch.common.copied_runs import check_change
 from ftrain.launch.common.formatting import parse_size, progress_bar, size_text

@@ -19,7 +19,7 @@ import msgspec
 
 from ftrain.comms.environment import VERIFY_VARIABLE, VerifyPlan, inherited_environment
 from ftrain.comms.errors import UsageError
-from ftrain.comms.process import python_command
+from ftrain.comms.host.process import python_command
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from ftrain.comms.environment import inherited_environment
-from ftrain.comms.process import (
+from ftrain.comms.host.process import (
     NO_DESCRIPTOR,
     become_subreaper,
     describe_returncode,

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct, field
 
 from ftrain.checkpoint.interval import Interval
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.messages import (
     Formation,
     HardwareFinding,

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.comms.kernel_files import keyed_numbers
-from ftrain.comms.process import stat_fields
+from ftrain.comms.host.kernel_files import keyed_numbers
+from ftrain.comms.host.process import stat_fields
 from ftrain.launch.common.children import children_of
 
 POLL_S = 0.1

@@ -13,7 +13,7 @@ import socket
 import time
 from contextlib import suppress
 
-from ftrain.comms.process import stat_fields
+from ftrain.comms.host.process import stat_fields
 
 PERIOD_S = 0.5
 _READ_BYTES = 4096

@@ -9,8 +9,8 @@ import re
 import socket
 from collections.abc import Iterable, Mapping
 
-from ftrain.comms.addresses import is_loopback
 from ftrain.comms.job import JobSpec
+from ftrain.comms.transport.addresses import is_loopback
 
 _NUMBER = r"\d+\b(?![.,]\d)"
 _MENTION = (

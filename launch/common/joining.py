@@ -20,7 +20,7 @@ import msgspec
 import ftrain
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms import wire
-from ftrain.comms.background import off_loop
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest
 from ftrain.configs.schema import public_name

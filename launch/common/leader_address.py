@@ -19,13 +19,13 @@ from pathlib import Path
 import msgspec
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import format_address, parse_address
-from ftrain.comms.channel import Channel, Identity, connect, serve
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.fleet.leader_file import read_leader
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.job import JobSpec
 from ftrain.comms.store.base import Leader
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.transport.addresses import format_address, parse_address
+from ftrain.comms.transport.channel import Channel, Identity, connect, serve
 
 _RECORD_BYTES = 2048  # a constant size, so that one write replaces the record
 _POLL_S = 0.1

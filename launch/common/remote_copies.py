@@ -45,9 +45,9 @@ from ftrain.checkpoint.remote.protocol.messages import (
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import VersionKey
-from ftrain.comms.background import off_loop
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError, StateError
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.background import off_loop
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.events import CopiedEvent, CopyFailedEvent, write_event
 from ftrain.launch.common.shared_transfer import COORDINATOR, FilesByNode, Move, Transfer, lead

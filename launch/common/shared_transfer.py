@@ -24,8 +24,8 @@ import msgspec
 
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
 from ftrain.checkpoint.storage.directory import fresh_name
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import off_loop
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.wire import BAD_INPUT
 
 COORDINATOR = -1  # in place of a node: the process that publishes

@@ -5,8 +5,8 @@ from __future__ import annotations
 import resource
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.file_size_limit import file_size_advice
-from ftrain.comms.telemetry import FILE_BYTES
+from ftrain.comms.host.file_size_limit import file_size_advice
+from ftrain.comms.monitoring.telemetry import FILE_BYTES
 from ftrain.configs.schema import LaunchConfig
 
 NODES_MAX = 2048  # with spares; the list of nodes must fit into one environment variable

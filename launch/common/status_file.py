@@ -19,8 +19,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.process import is_alive, pid_namespace, start_ticks
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.host.process import is_alive, pid_namespace, start_ticks
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.host_names import host_name
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.background import FileQueue
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.diagnosis_messages import ProbeResult, TelemetryReport
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.events import VerdictEvent

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from ftrain.comms.background import BRIEF_S
-from ftrain.comms.process import start_ticks
+from ftrain.comms.files.background import BRIEF_S
+from ftrain.comms.host.process import start_ticks
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData, WaitEvent
 from ftrain.launch.common.formatting import age_text, size_text

@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from ftrain.comms import wire
-from ftrain.comms.channel import Channel
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.messages import Directive
+from ftrain.comms.transport.channel import Channel
 
 
 @dataclass(slots=True)

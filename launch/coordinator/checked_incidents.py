@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import CheckOutcome, Formation, NodeReport, RestartCheck
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.reporting.incidents import IncidentRecord, ResumeRecord

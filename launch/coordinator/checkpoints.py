@@ -19,8 +19,8 @@ from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.launch.common.events import (
     PublishedEvent,

@@ -9,8 +9,8 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from ftrain.comms.background import off_loop
 from ftrain.comms.errors import FtrainError, LeadershipLostError, StoreUnreachableError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.store.base import CoordinatorStore, Leader, LeaderWatch, Term
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig

@@ -18,9 +18,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.errors import FtrainError, RunDirectoryError
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.background import BRIEF_S, FileQueue
 from ftrain.comms.fleet.access import Access, run_of
 from ftrain.comms.fleet.leader_file import read_leader, write_leader
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
@@ -28,7 +27,8 @@ from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.protocol.topology import Topology
 from ftrain.comms.fleet.server import TICK_S, FleetServer, decode_hard
 from ftrain.comms.fleet.site_check import SiteChecks
-from ftrain.comms.process import die_with_parent, ignore_stop_signals
+from ftrain.comms.host.process import die_with_parent, ignore_stop_signals
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait

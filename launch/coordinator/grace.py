@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ftrain.checkpoint.storage.files import NewFile, page_buffer
-from ftrain.comms.background import off_loop
+from ftrain.comms.files.background import off_loop
 from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.memory import in_words
 

@@ -10,10 +10,10 @@ import asyncio
 import time
 from dataclasses import dataclass
 
-from ftrain.comms.channel import Channel
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinRequest
+from ftrain.comms.transport.channel import Channel
 from ftrain.launch.common.joining import (
     HostDetails,
     NodeRankAnswer,

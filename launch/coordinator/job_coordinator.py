@@ -29,13 +29,12 @@ from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
-from ftrain.comms.background import FileQueue, briefly, off_loop
-from ftrain.comms.channel import Channel, Identity, serve
-from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.driver import BackgroundDriver
 from ftrain.comms.errors import FtrainError, IncompleteError, RemoteProtocolError, UsageError
+from ftrain.comms.files.background import FileQueue, briefly, off_loop
+from ftrain.comms.files.disk_faults import obey_disk_faults
+from ftrain.comms.host.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
 from ftrain.comms.job import JobSpec, launch_id, read_job
-from ftrain.comms.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
 from ftrain.comms.protocol.messages import (
     Formation,
     JoinAnswer,
@@ -51,6 +50,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.comms.protocol.pacing import batch_interval_s
+from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.events import (
     EVENTS_FILE,

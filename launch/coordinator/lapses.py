@@ -10,8 +10,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 from ftrain.checkpoint.storage.directory import make_folders, try_operations
-from ftrain.comms.background import off_loop
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import (
     MemoryLevel,
     NodeReport,

@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ftrain.comms import wire
-from ftrain.comms.background import FileQueue, off_loop
-from ftrain.comms.channel import Channel
 from ftrain.comms.errors import PeerLostError
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.background import FileQueue, off_loop
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.transport.channel import Channel
 from ftrain.launch.common.events import (
     write_notice,
 )

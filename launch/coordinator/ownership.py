@@ -13,8 +13,8 @@ from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.directory import explained
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.ownership import CHECK_EVERY_S, Ownership
-from ftrain.comms.background import off_loop
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec, is_current
 from ftrain.comms.protocol.messages import VersionId
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 
 from ftrain.checkpoint.protocol.marks import Mark
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import off_loop
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodePlace, NodeReport, RestorePlan, VersionId
 from ftrain.comms.wire import BAD_INPUT

@@ -25,9 +25,9 @@ import msgspec
 from ftrain.checkpoint.storage.directory import replace_file
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.disk_faults import before_write
 from ftrain.comms.errors import FtrainError, RunDirectoryError
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.disk_faults import before_write
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.reporting.summary import RunSummary

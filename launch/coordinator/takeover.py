@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 
-from ftrain.comms.addresses import parse_address
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.store.base import Leader
+from ftrain.comms.transport.addresses import parse_address
 from ftrain.launch.common.leader_address import announce_leader
 
 _PERIOD_S = 0.25

@@ -8,7 +8,7 @@ import statistics
 import time
 from collections.abc import Callable
 
-from ftrain.comms.background import off_loop
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
 from ftrain.launch.common.events import WrittenData

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
-from ftrain.comms.process import die_with_parent, is_alive, python_command
+from ftrain.comms.host.process import die_with_parent, is_alive, python_command
 from ftrain.launch.common.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.recovery.injection.injector import FAULTS_FILE

@@ -22,10 +22,10 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 import ftrain
-from ftrain.comms.addresses import is_loopback
 from ftrain.comms.environment import NOTIFY_URL_VARIABLE, inherited_environment
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.process import describe_returncode
+from ftrain.comms.host.process import describe_returncode
+from ftrain.comms.transport.addresses import is_loopback
 from ftrain.configs.schema import NotifyConfig
 from ftrain.launch.common.health_command import health_arguments, require_runnable
 from ftrain.launch.common.notifications import Notification

@@ -22,7 +22,7 @@ from typing import NoReturn
 import msgspec
 
 from ftrain.comms.environment import notify_descriptor, set_notify_descriptor
-from ftrain.comms.process import STOP_SIGNALS
+from ftrain.comms.host.process import STOP_SIGNALS
 from ftrain.launch.common.notifications import MESSAGE_BYTES_MAX, Ending, Notification
 from ftrain.launch.notify.outbox import Outbox, warn
 from ftrain.launch.notify.receivers import Receiver

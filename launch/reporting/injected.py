@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.comms.protocol.messages import Formation
 from ftrain.configs.schema import public_name
 from ftrain.launch.common.events import FaultRecord, IncidentEvent, VerdictEvent, read_records

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.monitoring.events import EventLog, read_events
 
 PROTECTION_FILE = "protection.jsonl"
 _FIELDS = ("step", "snapshot_step", "protected_step")

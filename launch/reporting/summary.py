@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 
 from ftrain.checkpoint.storage.retention import VersionKey
-from ftrain.comms.background import FileQueue
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Formation, VersionId
 from ftrain.launch.common.events import (
     CannotRestartEvent,

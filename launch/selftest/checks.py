@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.launch.common.events import (
     EVENTS_FILE,

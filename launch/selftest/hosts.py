@@ -20,10 +20,10 @@ from typing import TypeVar
 import msgspec
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import is_loopback, parse_address, source_address, tune
-from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking, shake_hands
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
 from ftrain.comms.protocol.handshake import NONCE_BYTES, Identity, ServerHandshake
+from ftrain.comms.transport.addresses import is_loopback, parse_address, source_address, tune
+from ftrain.comms.transport.channel_blocking import BlockingChannel, connect_blocking, shake_hands
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.common.joining import NodeRankAnswer, NodeRankRequest
 from ftrain.launch.supervisor.options import LaunchRequest

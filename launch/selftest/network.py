@@ -13,11 +13,16 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from ftrain.comms.addresses import format_address, interface_address, interface_names, listen_tcp
-from ftrain.comms.channel import Channel, Identity, Server
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.process import run_in_background
+from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.transport.addresses import (
+    format_address,
+    interface_address,
+    interface_names,
+    listen_tcp,
+)
+from ftrain.comms.transport.channel import Channel, Identity, Server
 from ftrain.launch.common.formatting import age_text, size_text
 from ftrain.launch.selftest.hosts import Hosts
 from ftrain.launch.selftest.results import Host, Link

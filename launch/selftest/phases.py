@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from ftrain.comms.process import describe_returncode, die_with_parent, hold_stop_signals
+from ftrain.comms.host.process import describe_returncode, die_with_parent, hold_stop_signals
 from ftrain.launch.selftest.hosts import Hosts
 
 _POLL_S = 0.2

@@ -13,8 +13,8 @@ import torch
 
 from ftrain.checkpoint import device
 from ftrain.checkpoint.pinning import PinnedPieces
-from ftrain.comms.process import die_with_parent
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.process import die_with_parent
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.selftest.results import PinnedExit
 from ftrain.snapshot.memory import allocate, map_fd, populate
 

@@ -20,9 +20,9 @@ from ftrain.checkpoint import device
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.pinning import PIECE_BYTES
 from ftrain.checkpoint.storage.files import LocalFile, NewFile
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.host_memory import available_memory_bytes
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.host.host_memory import available_memory_bytes
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.selftest.hardware import read_hardware
 from ftrain.launch.selftest.pinned_exit import PinningProcess

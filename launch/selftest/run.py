@@ -28,7 +28,7 @@ from ftrain.comms.environment import (
     secret_from_environment,
 )
 from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
-from ftrain.comms.process import python_command
+from ftrain.comms.host.process import python_command
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.selftest import checks
 from ftrain.launch.selftest.directories import Directories

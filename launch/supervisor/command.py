@@ -22,7 +22,12 @@ from pathlib import Path
 
 from ftrain.comms.environment import command_environment
 from ftrain.comms.errors import FtrainError, UsageError
-from ftrain.comms.process import STOP_SIGNALS, describe_returncode, die_with_parent, stat_fields
+from ftrain.comms.host.process import (
+    STOP_SIGNALS,
+    describe_returncode,
+    die_with_parent,
+    stat_fields,
+)
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.command_channel import FINISHED, MARKER, FoundJob, with_hooks
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from ftrain.comms.process import usable_cores
+from ftrain.comms.host.process import usable_cores
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.slurm import Allocation

@@ -12,13 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 
-from ftrain.comms.addresses import (
-    bound_address,
-    format_address,
-    listen_tcp,
-    parse_address,
-    source_address,
-)
 from ftrain.comms.errors import (
     FtrainError,
     LeadershipLostError,
@@ -28,6 +21,13 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.job import Election, JobSpec
 from ftrain.comms.store.base import Leader, Term
+from ftrain.comms.transport.addresses import (
+    bound_address,
+    format_address,
+    listen_tcp,
+    parse_address,
+    source_address,
+)
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.job_store import StoredJob, decode_job, open_job_store, settings_digest
 from ftrain.launch.common.joining import NodeRankRequest

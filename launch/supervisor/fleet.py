@@ -21,8 +21,6 @@ from textwrap import indent
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.lock import hold
 from ftrain.checkpoint.storage.ownership import CHECK_EVERY_S, Ownership
-from ftrain.comms.addresses import check_bind, format_address, listen_tcp
-from ftrain.comms.background import off_loop
 from ftrain.comms.environment import (
     SECRET_VARIABLE,
     default_run_dir,
@@ -31,12 +29,14 @@ from ftrain.comms.environment import (
     user_threads,
 )
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.fleet.access import announced_address
-from ftrain.comms.job import job_file_name
-from ftrain.comms.process import (
+from ftrain.comms.host.process import (
     describe_returncode,
     usable_cores,
 )
+from ftrain.comms.job import job_file_name
+from ftrain.comms.transport.addresses import check_bind, format_address, listen_tcp
 from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.schema import FleetConfig, FtrainConfig
 from ftrain.launch.common.console import Console

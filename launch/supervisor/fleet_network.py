@@ -7,8 +7,8 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from ftrain.comms.addresses import WILDCARDS, interface_address, is_loopback, split_host
 from ftrain.comms.protocol.key_exchange import is_short
+from ftrain.comms.transport.addresses import WILDCARDS, interface_address, is_loopback, split_host
 from ftrain.comms.transport.shared_port import SharedPort
 from ftrain.configs.schema import FleetConfig
 

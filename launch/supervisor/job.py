@@ -22,8 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from ftrain.comms.background import briefly, off_loop
-from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.environment import (
     ETCD_PASSWORD_VARIABLE,
     RELAYED_VARIABLE,
@@ -31,9 +29,11 @@ from ftrain.comms.environment import (
     etcd_password_from_environment,
 )
 from ftrain.comms.errors import AuthenticationError, FtrainError
+from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.job import JobSpec, launch_id
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, NodeGone, Notice, StopRequest
 from ftrain.comms.protocol.waits import Wait, stall_limit
+from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.exits import ExitProgress, all_children, is_dumping_core, is_exiting
 from ftrain.launch.common.fleet_job import END_SIGNAL

@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
-from ftrain.comms.addresses import bound_address, format_address, listen_tcp
 from ftrain.comms.errors import UsageError
+from ftrain.comms.transport.addresses import bound_address, format_address, listen_tcp
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until

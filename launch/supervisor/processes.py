@@ -20,7 +20,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import IO, Any, TypeVar
 
 from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
-from ftrain.comms.process import STOP_SIGNALS, hold_stop_signals
+from ftrain.comms.host.process import STOP_SIGNALS, hold_stop_signals
 from ftrain.launch.common.cannot_start import SEE_OUTPUT, CannotStartError, crash_loop_text
 from ftrain.launch.common.children import Child, Children
 from ftrain.launch.common.console import Console

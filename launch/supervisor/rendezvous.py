@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from ftrain.comms.addresses import format_address, is_loopback, listen_tcp, parse_address
-from ftrain.comms.channel import Identity, connect_blocking
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError, UsageError
-from ftrain.comms.process import STOP_SIGNALS
+from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.transport.addresses import format_address, is_loopback, listen_tcp, parse_address
+from ftrain.comms.transport.channel import Identity, connect_blocking
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common.joining import NodeRankAnswer, NodeRankRequest
 from ftrain.launch.supervisor.transfer_help import DownloadWatch

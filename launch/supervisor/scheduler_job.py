@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 
 from ftrain.checkpoint.storage.claim import Claim
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import briefly, off_loop
 from ftrain.comms.environment import JOB_ID_VARIABLE, job_id_from_environment
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import briefly, off_loop
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import copy_last

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import SECRET_CHARACTERS_MIN, SECRET_VARIABLE
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.handoff import is_own_uid
+from ftrain.comms.files.handoff import is_own_uid
 
 SECRET_FILE = "secret"
 WRITE_S = 10.0  # for the host that created the file to fill it

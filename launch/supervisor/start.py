@@ -20,7 +20,22 @@ from typing import Any
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.addresses import (
+from ftrain.comms.environment import (
+    SECRET_VARIABLE,
+    default_run_dir,
+    inherited_environment,
+    rack_from_environment,
+    secret_from_environment,
+    verify_plan,
+)
+from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
+from ftrain.comms.files.handoff import launch_handoff, run_handoff
+from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.job import JobSpec, job_file_name, write_job
+from ftrain.comms.monitoring.events import EventLog
+from ftrain.comms.protocol.waits import Wait, stall_limit
+from ftrain.comms.store.base import Leader
+from ftrain.comms.transport.addresses import (
     bound_address,
     check_bind,
     check_interfaces,
@@ -31,21 +46,6 @@ from ftrain.comms.addresses import (
     parse_address,
     source_address,
 )
-from ftrain.comms.environment import (
-    SECRET_VARIABLE,
-    default_run_dir,
-    inherited_environment,
-    rack_from_environment,
-    secret_from_environment,
-    verify_plan,
-)
-from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
-from ftrain.comms.events import EventLog
-from ftrain.comms.handoff import launch_handoff, run_handoff
-from ftrain.comms.host_memory import available_memory_bytes
-from ftrain.comms.job import JobSpec, job_file_name, write_job
-from ftrain.comms.protocol.waits import Wait, stall_limit
-from ftrain.comms.store.base import Leader
 from ftrain.configs.schema import (
     EventsConfig,
     FaultsConfig,

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.process import die_with_parent
+from ftrain.comms.host.process import die_with_parent
 from ftrain.launch.common.children import children_of
 
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)

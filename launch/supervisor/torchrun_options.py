@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.process import STOP_SIGNALS
+from ftrain.comms.host.process import STOP_SIGNALS
 from ftrain.runtime.base.config.installation import require_hydra
 from ftrain.runtime.base.config.option_values import (
     ETCD_PORT,

@@ -12,8 +12,8 @@ from pathlib import Path
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
 from ftrain.checkpoint.storage.listing import list_manifests
-from ftrain.comms.background import briefly, off_loop
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, RunDirectoryError, StateError
+from ftrain.comms.files.background import briefly, off_loop
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.remote_copies import (
     Say,

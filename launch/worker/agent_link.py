@@ -15,9 +15,9 @@ from typing import Any, NoReturn
 from ftrain.comms import wire
 from ftrain.comms.environment import RankEnvironment, rank_environment, set_variable
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.handoff import SPARE_POLL_S
-from ftrain.comms.local import LocalSocket, close_all, connect_local
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.files.handoff import SPARE_POLL_S
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.comms.transport.local import LocalSocket, close_all, connect_local
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.membership.replay import Action

@@ -31,16 +31,16 @@ from ftrain.comms.environment import (
     replace_environment,
 )
 from ftrain.comms.errors import PeerLostError
-from ftrain.comms.local import LocalSocket, from_descriptor
-from ftrain.comms.process import (
+from ftrain.comms.host.process import (
     STOP_SIGNALS,
     describe_exit,
     die_with_parent,
     ignore_stop_signals,
     set_oom_score_adj,
 )
-from ftrain.comms.process_handle import ProcessHandle
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.comms.transport.local import LocalSocket, from_descriptor
 from ftrain.launch.worker import rank_main
 from ftrain.launch.worker.import_checks import thread_count
 from ftrain.launch.worker.messages import (

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from ftrain.comms.environment import changed_variables, environment_snapshot
-from ftrain.comms.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.base.patching import imports
 from ftrain.runtime.base.patching.catalog import LATE_IMPORTS
 from ftrain.runtime.base.patching.patches import Patches

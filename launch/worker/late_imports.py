@@ -16,9 +16,9 @@ from pathlib import Path
 import msgspec
 
 from ftrain.comms.environment import launch_context, rank_environment
-from ftrain.comms.handoff import Handoff, launch_handoff
-from ftrain.comms.host_memory import host_memory
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.files.handoff import Handoff, launch_handoff
+from ftrain.comms.host.host_memory import host_memory
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
 from ftrain.launch.worker.messages import FileStamp, LateImports, stamp_file
 from ftrain.runtime.base.patching.catalog import LATE_IMPORTS

@@ -26,10 +26,10 @@ from ftrain.comms.environment import (
     is_rank_variable,
     set_variable,
 )
-from ftrain.comms.local import LocalSocket
-from ftrain.comms.process import describe_exit, die_with_parent, set_oom_score_adj
-from ftrain.comms.process_handle import ProcessHandle
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.process import describe_exit, die_with_parent, set_oom_score_adj
+from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.host.syscalls import memfd_create
+from ftrain.comms.transport.local import LocalSocket
 from ftrain.launch.worker.import_checks import (
     ImportEffects,
     set_ranks,

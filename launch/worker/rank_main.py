@@ -24,7 +24,6 @@ import msgspec
 
 import ftrain
 from ftrain._compat import moved_names
-from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.environment import RankContext, launch_context, rank_environment, variable
 from ftrain.comms.errors import (
     MemoryShortError,
@@ -39,9 +38,10 @@ from ftrain.comms.errors import (
     SuspectError,
     UsageError,
 )
+from ftrain.comms.files.disk_faults import obey_disk_faults
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.error_classes import ErrorClass, classify, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.common.command_channel import LOCAL_RANK
 from ftrain.launch.common.own_checkpoints import require_same_files, resume_arguments
 from ftrain.launch.common.shared_segments import mark_segments

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
-from ftrain.comms.source_files import is_library_file
+from ftrain.comms.host.source_files import is_library_file
 from ftrain.launch.worker.messages import FileStamp, stamp_file
 
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time

@@ -12,9 +12,9 @@ import signal
 from datetime import timedelta
 from typing import TYPE_CHECKING, NoReturn
 
-from ftrain.comms.addresses import format_address, listen_tcp
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.local import LocalSocket
+from ftrain.comms.transport.addresses import format_address, listen_tcp
+from ftrain.comms.transport.local import LocalSocket
 from ftrain.launch.worker.messages import StoreServed
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms.events import EventLog
+from ftrain.comms.monitoring.events import EventLog
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.configs.schema import FaultConfig
 from ftrain.recovery.injection.coordinator_hold import PID_FILE, hold_coordinator, hold_node, let_go
 from ftrain.recovery.injection.faults import (

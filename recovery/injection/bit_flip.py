@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 
 import torch
 
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.injection.faults import FaultKind, is_due, mark_fired
 
 _SAME_SIZE_INTEGER = {

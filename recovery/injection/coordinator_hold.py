@@ -10,8 +10,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import briefly
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import briefly
 
 HOLD_POLL_S = 0.02  # between two looks of a supervisor
 PID_FILE = "coordinator.pid"

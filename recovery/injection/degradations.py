@@ -13,10 +13,10 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from ftrain.comms.disk_faults import FAILING, FULL, DiskFault, disk_fault
 from ftrain.comms.errors import ConfigError, RunDirectoryError
+from ftrain.comms.files.disk_faults import FAILING, FULL, DiskFault, disk_fault
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.injection.actions import FaultAction
 from ftrain.recovery.injection.faults import (
     DISK_FAULTS,

@@ -22,8 +22,8 @@ from enum import Enum, IntEnum
 import msgspec
 
 from ftrain.comms.errors import ConfigError
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig, public_name
 from ftrain.recovery.node_file import NodeFile as NodeFile
 from ftrain.recovery.node_file import NodeRank as NodeRank

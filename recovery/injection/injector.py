@@ -25,9 +25,9 @@ from typing import Any
 import msgspec
 
 from ftrain.comms.errors import ConfigError, FtrainError, RunDirectoryError
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.host.process import die_with_parent, ignore_stop_signals
 from ftrain.comms.job import JobSpec, read_job
-from ftrain.comms.process import die_with_parent, ignore_stop_signals
+from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import FaultConfig, FaultsConfig, LaunchConfig, public_name
 from ftrain.recovery.injection.actions import FaultAction, Tools

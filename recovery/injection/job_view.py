@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from ftrain.comms.process import start_ticks
+from ftrain.comms.host.process import start_ticks
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.node_file import NodeFile, NodeRank, node_file_path, read_node_file
 
 

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.process import start_ticks
-from ftrain.comms.telemetry import Word
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.host.process import start_ticks
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.recovery.injection.degradations import Degradation
 from ftrain.recovery.injection.faults import FaultKind, Target

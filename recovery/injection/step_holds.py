@@ -15,11 +15,11 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import RankContext
-from ftrain.comms.process import start_ticks
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.host.process import start_ticks
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.injection.faults import PHASES

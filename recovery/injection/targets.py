@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.process import start_ticks, stat_fields
-from ftrain.comms.process_handle import ProcessHandle
+from ftrain.comms.host.process import start_ticks, stat_fields
+from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.recovery.node_file import NodeFile
 
 _SCANS_MAX = 100

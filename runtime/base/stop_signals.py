@@ -16,9 +16,9 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from types import FrameType
 
-from ftrain.comms.process import STOP_SIGNALS
+from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 
 _Context = Callable[[], AbstractContextManager[None]]
 

@@ -27,8 +27,8 @@ import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import NumericsError, SessionError
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
 from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state

@@ -31,7 +31,7 @@ from ftrain.checkpoint.storage.expendable import (
 )
 from ftrain.checkpoint.storage.full_disk import lacks
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import DISK_SPACE, TRAINER_FILES
 from ftrain.runtime.base.patching.patches import Patches

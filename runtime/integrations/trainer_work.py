@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
 _EVALUATION = "the trainer's evaluation"

@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.random_state import random_state, set_random_state

@@ -12,9 +12,9 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.base.process_group import group_store
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress

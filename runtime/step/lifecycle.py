@@ -28,9 +28,9 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.failures import recorded
 from ftrain.runtime.base.patching.catalog import SESSION
 from ftrain.runtime.base.patching.patches import Patches

@@ -20,8 +20,8 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any
 
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.state.exit_conditions import exit_ahead, exit_taken, indices, targets

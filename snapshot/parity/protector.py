@@ -15,7 +15,6 @@ from functools import partial
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.comms.channel import Identity
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import (
     CorruptionError,
@@ -24,9 +23,10 @@ from ftrain.comms.errors import (
     PeerLostError,
     StateError,
 )
-from ftrain.comms.process import run_in_background
+from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import HeldParity, MemoryLevel, RoundId, VersionId
 from ftrain.comms.protocol.ready import Address
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.chunks import node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
-from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import Rebuild, VersionId
 from ftrain.comms.protocol.waits import CUT_S
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import RebuildProgress

@@ -15,10 +15,10 @@ from typing import TypeVar
 
 from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.checkpoint.storage.files import page_buffer
-from ftrain.comms.channel import Identity
 from ftrain.comms.errors import CorruptionError, FtrainError, StateError
-from ftrain.comms.process import run_in_background
+from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import RoundId
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.chunks import ChunkServer
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.damage import describe, find_damage

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.messages import HeldParity, ProtectedNode, RoundId
-from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.lanes import ONE_LANE, Lanes
 from ftrain.snapshot.memory import Budget, Region, allocate, in_words, populate, release_pages
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter

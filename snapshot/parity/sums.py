@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Sequence
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
-from ftrain.comms.bulk import WINDOW_BYTES
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.messages import RoundId
+from ftrain.comms.transport.bulk import WINDOW_BYTES
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord

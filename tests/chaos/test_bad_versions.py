@@ -15,8 +15,8 @@ from small_runs import events, losses, node_file, run, slots, start
 
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.comms.telemetry import Word
 from ftrain.launch.coordinator.state import RecoveryStore
 from ftrain.recovery.injection.job_view import JobView
 

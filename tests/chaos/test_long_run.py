@@ -16,7 +16,7 @@ from statistics import median
 import pytest
 from launching import Launch
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.recovery.node_file import read_node_files
 
 MINUTES = float(os.environ.get("FTRAIN_SOAK_MINUTES", "30"))

@@ -16,7 +16,6 @@ from image_samples import make_identity, make_image
 from launching import rows
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.addresses import bound_address, listen_tcp
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.protocol.messages import (
     Formation,
@@ -27,6 +26,7 @@ from ftrain.comms.protocol.messages import (
     RestorePlan,
     VersionId,
 )
+from ftrain.comms.transport.addresses import bound_address, listen_tcp
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.coordinator.state import HardStore
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit

@@ -43,9 +43,9 @@ from ftrain.comms.errors import (
     StoreRefusedError,
     StoreUnreachableError,
 )
-from ftrain.comms.process import scheduler_times_s
+from ftrain.comms.host.process import scheduler_times_s
+from ftrain.comms.host.syscalls import pidfd_open
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.comms.syscalls import pidfd_open
 
 S = 60.0  # a deadline that is only there in case
 QUICK = Limits(connect_timeout_s=2, request_timeout_s=5, attempts=3, pause_s=0.05)

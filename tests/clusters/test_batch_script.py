@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 from cluster_run import RECIPES
 
-from ftrain.comms.events import EventLog
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common import events
 from ftrain.launch.coordinator.time_limit import CAUSE

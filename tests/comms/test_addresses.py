@@ -6,7 +6,8 @@ import socket
 
 import pytest
 
-from ftrain.comms.addresses import (
+from ftrain.comms.errors import UsageError
+from ftrain.comms.transport.addresses import (
     bound_address,
     check_bind,
     format_address,
@@ -15,7 +16,6 @@ from ftrain.comms.addresses import (
     loopback_behind,
     parse_address,
 )
-from ftrain.comms.errors import UsageError
 
 
 def test_addresses_come_apart_and_together() -> None:

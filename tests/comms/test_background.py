@@ -7,9 +7,9 @@ import os
 import threading
 from pathlib import Path
 
-from ftrain.comms.background import FileQueue, briefly
 from ftrain.comms.driver import BackgroundDriver
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.files.background import FileQueue, briefly
+from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.ready import Ready
 
 

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ftrain.comms.addresses import listen_tcp
-from ftrain.comms.bulk import WINDOW_BYTES
-from ftrain.comms.channel import Channel, Identity, connect, connect_blocking, serve
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.frames import DATA_BYTES_MAX
 from ftrain.comms.protocol.messages import StopRequest
+from ftrain.comms.transport.addresses import listen_tcp
+from ftrain.comms.transport.bulk import WINDOW_BYTES
+from ftrain.comms.transport.channel import Channel, Identity, connect, connect_blocking, serve
 
 SECRET = bytes(32)
 SIZES = (1, 1 << 20, 3 * (1 << 20) + 17)

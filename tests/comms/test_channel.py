@@ -11,7 +11,15 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from ftrain.comms.channel import (
+from ftrain.comms.errors import (
+    AuthenticationError,
+    LocalProtocolError,
+    PeerLostError,
+    RemoteProtocolError,
+    UsageError,
+)
+from ftrain.comms.protocol.messages import Notice, StopRequest
+from ftrain.comms.transport.channel import (
     QUEUED_BYTES_HIGH,
     QUEUED_BYTES_MAX,
     Channel,
@@ -21,14 +29,6 @@ from ftrain.comms.channel import (
     connect_blocking,
     serve,
 )
-from ftrain.comms.errors import (
-    AuthenticationError,
-    LocalProtocolError,
-    PeerLostError,
-    RemoteProtocolError,
-    UsageError,
-)
-from ftrain.comms.protocol.messages import Notice, StopRequest
 
 SECRET = b"a secret of this test"
 HOST = Identity("run", "coordinator", -1, 1)

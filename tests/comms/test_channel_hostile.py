@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from ftrain.comms import channel as module
-from ftrain.comms.channel import Channel, Identity, Server, connect, serve
 from ftrain.comms.errors import FtrainError, PeerLostError, ProtocolError
 from ftrain.comms.protocol.handshake import NONCE_BYTES, ClientHandshake
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.transport import channel as module
+from ftrain.comms.transport.channel import Channel, Identity, Server, connect, serve
 
 SECRET = b"a secret of this test"
 HOST = Identity("run", "coordinator", -1, 1)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.messages import VersionId
 
 MEBIBYTE = 1024 * 1024
@@ -92,7 +92,7 @@ def test_a_killed_writer_tears_at_most_one_line(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     code = (
         "import sys\n"
-        "from ftrain.comms.events import EventLog\n"
+        "from ftrain.comms.monitoring.events import EventLog\n"
         "log = EventLog(sys.argv[1], 1 << 20)\n"
         "number = 0\n"
         "while True:\n"

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.handoff import Handoff, launch_handoff, run_handoff
+from ftrain.comms.files.handoff import Handoff, launch_handoff, run_handoff
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.supervisor.secret_file import shared_secret
 from ftrain.launch.supervisor.start import _handoff_notes
@@ -79,7 +79,9 @@ def file_system_user(uid):
     set_user = ctypes.CDLL(None).setfsuid
     before = set_user(uid)
     try:
-        with mock.patch("ftrain.comms.handoff._mapped_owners", set()):  # as in another process
+        with mock.patch(
+            "ftrain.comms.files.handoff._mapped_owners", set()
+        ):  # as in another process
             yield
     finally:
         set_user(before)

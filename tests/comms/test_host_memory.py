@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from numa_hosts import CXL, GB200, GH200, GIB, MI300A, MIB, numa_host, write
 
-from ftrain.comms.host_memory import HostMemory, host_memory, unused_bytes
-from ftrain.comms.numa import memory_nodes, node_cpus, node_meminfo
+from ftrain.comms.host.host_memory import HostMemory, host_memory, unused_bytes
+from ftrain.comms.host.numa import memory_nodes, node_cpus, node_meminfo
 
 NO_LIMIT = 9223372036854710272  # cgroup v1, with pages of 64 KiB
 

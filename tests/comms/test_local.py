@@ -19,7 +19,9 @@ from ftrain.comms.errors import (
     RemoteProtocolError,
     RunDirectoryError,
 )
-from ftrain.comms.local import (
+from ftrain.comms.host.syscalls import memfd_create
+from ftrain.comms.protocol.messages import Notice, StopRequest
+from ftrain.comms.transport.local import (
     DESCRIPTORS_MAX,
     MESSAGE_BYTES_MAX,
     PACKET_BYTES_MAX,
@@ -32,8 +34,6 @@ from ftrain.comms.local import (
     listen_local,
     pair,
 )
-from ftrain.comms.protocol.messages import Notice, StopRequest
-from ftrain.comms.syscalls import memfd_create
 from ftrain.comms.wire import encode
 
 MESSAGE = Notice("info", "text", {"a": 1})
@@ -327,7 +327,7 @@ def test_an_end_is_handed_down_to_a_child(ends: tuple[LocalSocket, LocalSocket])
     left, right = ends
     code = (
         "import os, sys\n"
-        "from ftrain.comms.local import from_descriptor\n"
+        "from ftrain.comms.transport.local import from_descriptor\n"
         "with from_descriptor(int(sys.argv[1])) as end:\n"
         "    message, fds = end.receive()\n"
         "    os.write(fds[0], message.text.encode())\n"

@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 from missing_calls import OLD_KERNEL, thread_without
 
-from ftrain.comms import process
 from ftrain.comms.errors import LocalProtocolError
-from ftrain.comms.host_memory import available_memory_bytes
-from ftrain.comms.process_handle import ProcessHandle
-from ftrain.comms.syscalls import pidfd_open
+from ftrain.comms.host import process
+from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.host.syscalls import pidfd_open
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.supervisor import cores as few_cores
 
@@ -55,7 +55,7 @@ signal.pause()
 
 CHILD = """
 import os, signal, sys
-from ftrain.comms.process import die_with_parent
+from ftrain.comms.host.process import die_with_parent
 die_with_parent(int(sys.argv[1]))
 print(os.getpid(), flush=True)
 signal.pause()
@@ -93,7 +93,7 @@ def test_arming_from_another_thread_is_our_own_fault() -> None:
 def test_a_subreaper_waits_for_its_grandchildren() -> None:
     code = """
 import os
-from ftrain.comms.process import become_subreaper, describe_exit
+from ftrain.comms.host.process import become_subreaper, describe_exit
 become_subreaper()
 middle = os.fork()
 if middle == 0:
@@ -141,7 +141,7 @@ def test_pidfds_tell_of_an_end_and_start_times_tell_processes_apart() -> None:
 
 def test_the_kernel_is_told_whom_to_spare() -> None:
     code = """
-from ftrain.comms.process import set_oom_score_adj
+from ftrain.comms.host.process import set_oom_score_adj
 print(set_oom_score_adj(500), open("/proc/self/oom_score_adj").read().strip())
 print(set_oom_score_adj(5000))
 """

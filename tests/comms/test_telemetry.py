@@ -3,7 +3,7 @@
 import os
 import sys
 
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 
 
 def test_a_fired_fault_can_be_read_at_every_line_of_clearing_the_page():

@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftrain
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.runtime.extensions.replicas.diloco import transfer
 
 SAMPLES = 8192

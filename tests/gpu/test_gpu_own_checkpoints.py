@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.messages import ScriptStart
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.step.monitor.step_counter import StepCounter
 
 

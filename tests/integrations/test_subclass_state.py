@@ -14,7 +14,7 @@ from torch import nn
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import Changes
-from ftrain.comms.telemetry import TelemetryPage
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.runtime.base.stop_signals import StopSignals
 from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
 from ftrain.runtime.integrations import trl

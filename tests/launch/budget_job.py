@@ -15,7 +15,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import ftrain
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 
 gpu = torch.cuda.is_available()
 if gpu:

@@ -2,7 +2,7 @@
 
 import torch
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 WIDTH = 40_000
 SOURCE = f"""

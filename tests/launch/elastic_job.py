@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from launching import rows
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 SAMPLES, BATCH = 1728, 12  # what is left of the epoch always divides by 2, 3 and 4 ranks
 MODEL = f"""

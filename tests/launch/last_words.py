@@ -6,8 +6,8 @@ import os
 import sys
 import time
 
-from ftrain.comms import local
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.syscalls import memfd_create
+from ftrain.comms.transport import local
 from ftrain.snapshot.protocol.messages import Hold
 
 COUNT = 20

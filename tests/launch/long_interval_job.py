@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 import ftrain
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 
 GAP = 200
 

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 
 import ftrain
-from ftrain.comms.disk_faults import DiskFault, disk_fault, obey_disk_faults
+from ftrain.comms.files.disk_faults import DiskFault, disk_fault, obey_disk_faults
 from ftrain.recovery.node_file import read_node_files
 
 TIMEOUT_S, SLOW_S, OWN_VALUES = 4, 8, 1 << 20

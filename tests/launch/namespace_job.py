@@ -11,7 +11,7 @@ from etcd_server import etcd
 from launching import rows, run_launch, wait_for
 from test_node_namespaces import NODES, Host, ip
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.recovery.node_file import read_node_files
 
 SOURCE = """

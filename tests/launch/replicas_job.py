@@ -28,7 +28,7 @@ import xxhash
 from pacing import Pace
 
 import ftrain
-from ftrain.comms.channel_blocking import BlockingChannel
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 WIDTH = 1700  # two buckets of gradients
 BLOCKS = 9  # of a state's 70 have travelled when something happens to who gives or gets them

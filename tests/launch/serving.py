@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms import local
-from ftrain.comms.process import become_subreaper
-from ftrain.comms.syscalls import pidfd_open
-from ftrain.comms.telemetry import TelemetryPage
+from ftrain.comms.host.process import become_subreaper
+from ftrain.comms.host.syscalls import pidfd_open
+from ftrain.comms.monitoring.telemetry import TelemetryPage
+from ftrain.comms.transport import local
 from ftrain.launch.worker.messages import (
     Forked,
     ForkFailed,

@@ -23,7 +23,7 @@ import mmap, os, resource, subprocess
 
 def hold_much_memory(kept=[]):
     """The kernel has to unmap 8 GB at the exit, as it has to unpin a large rank's slots."""
-    from ftrain.comms.syscalls import memfd_create
+    from ftrain.comms.host.syscalls import memfd_create
     from ftrain.snapshot.memory import map_fd, populate
     os.ftruncate(fd := memfd_create("much"), 128 << 20)
     for _ in range(64):

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from ftrain.comms.environment import rank_environment
-from ftrain.comms.telemetry import Phase, TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
 
 environment = rank_environment()
 assert environment.context is not None

@@ -7,7 +7,7 @@ import signal
 import pytest
 from launching import launched, wait_for
 
-from ftrain.comms.process import OomKills
+from ftrain.comms.host.process import OomKills
 from ftrain.launch.agent import ranks
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.agent.ranks import LocalRank, RankGroup

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from test_incidents import incident
 
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import (
     CheckOutcome,
     NodeReport,

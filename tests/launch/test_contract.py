@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from ftrain.comms.environment import rank_environment
+from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
-from ftrain.comms.process import usable_cores
 from ftrain.comms.protocol.messages import Formation, NodePlace, RestorePlan
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, LaunchConfig
 from ftrain.launch.agent.rank_environment import (

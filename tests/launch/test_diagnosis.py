@@ -15,7 +15,7 @@ from diagnosed_job import SOURCE, events, undisturbed_weight
 from launching import FTRAIN, launched, wait_for
 from test_node_namespaces import hosts as hosts
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.launch.cli import commands
 
 HANG = "detection.hang_s=2"

@@ -18,7 +18,7 @@ from launching import wait_for
 from slow_exits import SOURCE, is_whole, needs_core_files
 
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.common.exits import (
     ExitProgress,

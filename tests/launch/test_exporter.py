@@ -16,7 +16,7 @@ import pytest
 import yaml
 from prometheus_server import MONITORING, get, promtool
 
-from ftrain.comms.events import EventLog
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.launch.common import events
 from ftrain.launch.exporter.catalog import HELP, PREFIX
 from ftrain.launch.exporter.collector import (

@@ -8,7 +8,7 @@ import pytest
 from ftrain.checkpoint.storage.directory import explained
 from ftrain.checkpoint.storage.files import NewFile
 from ftrain.comms.errors import MemoryShortError, RunDirectoryError, UsageError
-from ftrain.comms.telemetry import FILE_BYTES
+from ftrain.comms.monitoring.telemetry import FILE_BYTES
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common.size_limits import require_supported_size
 from ftrain.snapshot.memory import Region

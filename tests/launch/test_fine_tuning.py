@@ -5,7 +5,7 @@ import mmap
 import pytest
 from launching import launched, rows
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 SCRIPT = """
 import json, mmap

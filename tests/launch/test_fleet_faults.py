@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from test_replica_groups import SCRIPT, Fleet
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.cli import main
 from ftrain.recovery.injection.injector import with_replay

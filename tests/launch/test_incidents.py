@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ftrain.comms.events import EventLog
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,

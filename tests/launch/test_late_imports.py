@@ -11,8 +11,8 @@ from launching import launched, rows, wait_for
 from test_preloading import warm, write  # noqa: F401
 
 from ftrain.comms.environment import changed_variables, environment_snapshot, watch_environment
-from ftrain.comms.handoff import Handoff
-from ftrain.comms.host_memory import HostMemory
+from ftrain.comms.files.handoff import Handoff
+from ftrain.comms.host.host_memory import HostMemory
 from ftrain.launch.worker import late_imports
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
 from ftrain.recovery.injection.coordinator_hold import hold_node
@@ -21,7 +21,7 @@ from ftrain.recovery.node_file import node_file_path, read_node_file
 # A forked rank runs the script; then its parent preloads what the rank has recorded.
 PRELOAD = """
     import json, os, runpy, sys
-    from ftrain.comms.local import pair
+    from ftrain.comms.transport.local import pair
     from ftrain.launch.worker.import_recorder import ImportRecorder
     from ftrain.launch.worker.messages import LateImports, Preload
     from ftrain.launch.worker.preloader import Preloader

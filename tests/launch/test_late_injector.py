@@ -6,7 +6,7 @@ import signal
 import pytest
 from launching import launched, wait_for
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.launch.reporting.status import read_status
 
 # The first step takes until the injector is stopped; all others take no time.

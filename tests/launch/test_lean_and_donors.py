@@ -7,7 +7,7 @@ import sharded_job
 from launching import INTERVAL
 from sharded_job import ShardedRun, recomputed
 
-from ftrain.comms.host_memory import available_memory_bytes
+from ftrain.comms.host.host_memory import available_memory_bytes
 
 pytestmark = pytest.mark.end_to_end
 

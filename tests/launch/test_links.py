@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from ftrain.comms.job import JobSpec
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.messages import OpenStore, StoreOpened
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.configs.schema import DetectionConfig, FtrainConfig
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.group_stores import GroupStores

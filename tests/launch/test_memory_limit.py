@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from launching import PATIENT, run_launch, wait_for
 
-from ftrain.comms.kernel_files import cgroup_directories, keyed_numbers
+from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers
 
 pytestmark = pytest.mark.end_to_end
 
@@ -21,7 +21,7 @@ import hashlib, os, pathlib, sys, time
 import torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 import ftrain
-from ftrain.comms.host_memory import host_memory
+from ftrain.comms.host.host_memory import host_memory
 
 def logged(text):
     return text in pathlib.Path("run/events.jsonl").read_text()

@@ -11,8 +11,8 @@ import torch
 from launching import launched, wait_for
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.events import read_events
-from ftrain.comms.host_memory import available_memory_bytes
+from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.monitoring.events import read_events
 
 pytestmark = pytest.mark.end_to_end
 

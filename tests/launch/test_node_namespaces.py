@@ -18,7 +18,7 @@ from own_host import on_host
 from sharded_job import SOURCE, ShardedRun, read_losses
 
 from ftrain.comms.environment import RACK_VARIABLE, SECRET_VARIABLE
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 NODES, SPARES, STEPS, PAUSE_S = 3, 1, 150, 0.05
 SECRET = "correct horse battery staple, and more"

@@ -14,7 +14,7 @@ from forked_script import DEEPSPEED
 from launching import launched, rows
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 slow = pytest.mark.slow
 needs_deepspeed = pytest.mark.skipif(find_spec("deepspeed") is None, reason="no deepspeed")

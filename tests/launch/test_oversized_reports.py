@@ -8,8 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftrain.comms.addresses import bound_address, listen_tcp
-from ftrain.comms.channel import Identity, serve
 from ftrain.comms.protocol.frames import CONTROL_BYTES_MAX
 from ftrain.comms.protocol.messages import (
     Held,
@@ -20,6 +18,8 @@ from ftrain.comms.protocol.messages import (
     Share,
     VersionId,
 )
+from ftrain.comms.transport.addresses import bound_address, listen_tcp
+from ftrain.comms.transport.channel import Identity, serve
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 
 SECRET = bytes(range(32))

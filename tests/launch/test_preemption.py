@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from launching import launched, wait_for
 
-from ftrain.comms.disk_faults import DiskFault, disk_fault
+from ftrain.comms.files.disk_faults import DiskFault, disk_fault
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.coordinator.grace import GraceCheck
 

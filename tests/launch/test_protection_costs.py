@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import (
     Formation,
     MemoryLevel,
@@ -17,7 +18,6 @@ from ftrain.comms.protocol.messages import (
     RoundId,
     VersionId,
 )
-from ftrain.comms.telemetry import Word
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
 from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.common import events

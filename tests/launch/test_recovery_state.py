@@ -7,7 +7,7 @@ from small_versions import save
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.events import EventLog
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.events import FormationEvent, read_log
 from ftrain.launch.coordinator.state import RecoveryState, RecoveryStore

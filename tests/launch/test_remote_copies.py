@@ -25,8 +25,8 @@ from ftrain.checkpoint.remote.protocol.messages import StoreUpload
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.cli import main
 from ftrain.launch.common import remote_copies

@@ -16,9 +16,9 @@ from own_host import on_host
 from s3_server import free_port
 from test_node_namespaces import hosts  # noqa: F401
 
-from ftrain.comms.channel import Identity, connect, serve
 from ftrain.comms.errors import AuthenticationError, PeerLostError, RunDirectoryError, UsageError
 from ftrain.comms.job import JobSpec
+from ftrain.comms.transport.channel import Identity, connect, serve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.common.joining import join_request
 from ftrain.launch.coordinator import host_registry

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from launching import Launch, launched, wait_for
 
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file

@@ -7,7 +7,7 @@ import pytest
 from launching import launched
 
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.recovery.injection.links import check_link_control
 
 TRAINING = """

@@ -6,7 +6,7 @@ import pytest
 from launching import launched
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 
 SCRIPT = """
 import glob, time, torch, ftrain

@@ -8,7 +8,7 @@ import pytest
 from launching import Launch, launched, wait_for
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.launch.cli import main
 from ftrain.launch.reporting.status import read_status
 from ftrain.launch.supervisor.start import launch as start

@@ -7,7 +7,7 @@ import pytest
 from launching import launched, wait_for
 from sharded_job import SOURCE
 
-from ftrain.comms.disk_faults import DiskFault, disk_fault
+from ftrain.comms.files.disk_faults import DiskFault, disk_fault
 from ftrain.launch.reporting.status import read_status, status_text
 
 

@@ -6,8 +6,8 @@ from contextlib import closing
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec, write_job
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common import events
 from ftrain.launch.exporter.collector import CULPRITS_MAX, JobSource, RunCollector

@@ -11,7 +11,7 @@ import pytest
 from in_place_runs import COMPILER
 from launching import launched, rows, wait_for
 
-from ftrain.comms.handoff import launch_handoff
+from ftrain.comms.files.handoff import launch_handoff
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent import idle_spare
 from ftrain.recovery.node_file import node_file_path, read_node_file

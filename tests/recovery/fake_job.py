@@ -13,8 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms.events import read_events
 from ftrain.comms.job import JobSpec, read_job, write_job
+from ftrain.comms.monitoring.events import read_events
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, LaunchConfig
 from ftrain.recovery.injection.faults import NodeFile, read_node_files
 from ftrain.recovery.injection.injector import (

@@ -13,14 +13,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-from ftrain.comms.process import die_with_parent
-from ftrain.comms.telemetry import TelemetryPage
+from ftrain.comms.host.process import die_with_parent
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.recovery.injection.faults import NodeFile, NodeRank, write_node_file
 
 CHILD = str(Path(__file__).with_name("rank_child.py"))
 SLEEPER = """
 import signal, sys
-from ftrain.comms.process import die_with_parent
+from ftrain.comms.host.process import die_with_parent
 die_with_parent(int(sys.argv[1]))
 signal.pause()
 """

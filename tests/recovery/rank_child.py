@@ -20,8 +20,8 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
-from ftrain.comms.process import die_with_parent
-from ftrain.comms.telemetry import Phase, TelemetryPage, Where, Word
+from ftrain.comms.host.process import die_with_parent
+from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Where, Word
 from ftrain.recovery.injection.faults import FaultKind, poll_fault, poll_loader_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.recovery.observer import STACK_SIGNAL

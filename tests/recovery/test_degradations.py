@@ -15,7 +15,7 @@ import pytest
 from fake_job import FakeJob, wait_for
 
 from ftrain.comms.job import read_job
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import FaultConfig
 from ftrain.recovery.injection.injector import Injector, replay_schedule
 from ftrain.recovery.injection.job_view import JobView, RankView

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.telemetry import Phase, TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig
 from ftrain.recovery.injection.faults import (
     CATALOGUE,

@@ -12,8 +12,8 @@ import pytest
 from fake_job import FakeJob, wait_for
 
 from ftrain.checkpoint.storage.files import LocalFile, NewFile
-from ftrain.comms import disk_faults
 from ftrain.comms.errors import ConfigError, FtrainError
+from ftrain.comms.files import disk_faults
 from ftrain.configs.schema import FaultConfig
 from ftrain.recovery.injection.faults import check_fault, parse_fault
 from ftrain.recovery.injection.injector import replay_schedule

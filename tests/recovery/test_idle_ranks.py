@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 import pytest
 from fake_job import wait_for
 
+from ftrain.comms.monitoring.rank_tables import RankTables, Status
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import QuietRank, TelemetryReport
 from ftrain.comms.protocol.phases import Phase, Where
-from ftrain.comms.rank_tables import RankTables, Status
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.idleness import IdleTracker
 from ftrain.recovery.process_usage import Usage, usage_of

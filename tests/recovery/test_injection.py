@@ -17,9 +17,9 @@ import pytest
 from fake_job import FakeJob, gone, wait_for
 
 from ftrain.comms.errors import ConfigError, RunDirectoryError
+from ftrain.comms.host.process import oom_kills, pid_namespace
 from ftrain.comms.job import read_job
-from ftrain.comms.process import oom_kills, pid_namespace
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.configs.schema import FaultConfig, FaultsConfig
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import NodeFile, NodeRank, read_node_files

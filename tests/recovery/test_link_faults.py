@@ -10,7 +10,7 @@ import time
 import pytest
 
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.process import start_ticks
+from ftrain.comms.host.process import start_ticks
 from ftrain.configs.schema import FaultConfig, LaunchConfig
 from ftrain.recovery.injection import links
 from ftrain.recovery.injection.injector import check_host

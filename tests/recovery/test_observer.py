@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from fake_job import wait_for
 
-from ftrain.comms.telemetry import Phase, TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.observer import Observer, request_stack
 from ftrain.recovery.protocol.watchdog import Verdict

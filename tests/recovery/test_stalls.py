@@ -2,9 +2,9 @@
 
 import pytest
 
+from ftrain.comms.monitoring.rank_tables import RankTables, Status
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective
-from ftrain.comms.rank_tables import RankTables, Status
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.protocol.watchdog import RankSample
 from ftrain.recovery.stalls import StallTracker
 

@@ -24,10 +24,10 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState, Layout
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
-from ftrain.comms.channel import Channel, Identity, Server, serve
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.messages import Rebuild, RoundId, Share, VersionId
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.transport.channel import Channel, Identity, Server, serve
 from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.memory import map_fd
 from ftrain.snapshot.network import Connections, Network

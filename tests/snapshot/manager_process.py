@@ -18,9 +18,9 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter, held_of, resume_writer
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
-from ftrain.comms import local
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.messages import Held, HeldParity, NodeMemory, Notice, Share, VersionId
+from ftrain.comms.transport import local
 from ftrain.snapshot.client import FinishRequest, SnapshotClient
 from ftrain.snapshot.protocol.messages import (
     AskInventory,
@@ -52,8 +52,8 @@ if "WARM_START_PATH" in os.environ and "ftrain.snapshot.manager" not in sys.modu
     import sitecustomize, warm_interpreter  # run this again in the manager's stored interpreter
     layers = sitecustomize._layers(["-m", "ftrain.snapshot.manager"])
     warm_interpreter.become([], layers, sys.orig_argv[1:])
-from ftrain.comms.host_memory import HostMemory
-from ftrain.comms.process import OomKills
+from ftrain.comms.host.host_memory import HostMemory
+from ftrain.comms.host.process import OomKills
 from ftrain.snapshot import manager, memory, memory_planner, memory_watch
 path = sys.argv.pop(1)
 def host():

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from damage_trials import SECRET, running_loop
 
-from ftrain.comms.addresses import check_interfaces, interface_names
-from ftrain.comms.channel import Identity, serve
 from ftrain.comms.errors import PeerLostError, UsageError
+from ftrain.comms.transport.addresses import check_interfaces, interface_names
+from ftrain.comms.transport.channel import Identity, serve
 from ftrain.snapshot import lanes
 from ftrain.snapshot.lanes import Cores, Lanes
 from ftrain.snapshot.network import Connections, Interfaces, Network

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.host_memory import HostMemory
+from ftrain.comms.host.host_memory import HostMemory
 from ftrain.snapshot import memory, memory_planner
 from ftrain.snapshot.memory_planner import MemoryPlanner
 from ftrain.snapshot.protocol.memory_plan import Room, SlotRules, StateSize, plan_memory

@@ -14,8 +14,8 @@ from missing_calls import thread_without
 from numa_hosts import CXL, GB200, GH200, GIB, MIB, numa_host, write
 
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.numa import memory_nodes
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.numa import memory_nodes
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.cli import doctor
 from ftrain.runtime.step.backends.standalone import LocalSlots
 from ftrain.snapshot import client, memory, pages

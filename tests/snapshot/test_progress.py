@@ -10,9 +10,9 @@ from contextlib import closing
 
 import pytest
 
-from ftrain.comms import local
 from ftrain.comms.errors import PeerLostError, StateError
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.transport import local
 from ftrain.snapshot import client, memory, progress
 from ftrain.snapshot.protocol.messages import ClientWelcome, RequestRefused, Working
 

@@ -12,9 +12,9 @@ from damage_trials import ROUND, SECRET, VERSION, Trial, is_sealed, running_loop
 from parity_samples import write_parity
 
 from ftrain.checkpoint.formats.image import ImageReader
-from ftrain.comms.channel import Identity
 from ftrain.comms.errors import CorruptionError, PeerLostError
 from ftrain.comms.protocol.messages import Rebuild
+from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot import chunks
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes

@@ -15,9 +15,9 @@ from manager_process import RUN_ID, SECRET, SMALL, TOPOLOGY, Manager, Rank, stat
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter, held_of
 from ftrain.checkpoint.formats.image_plan import ImagePlan
-from ftrain.comms.channel import Identity, connect_blocking
 from ftrain.comms.errors import AuthenticationError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Sealed, VersionId
+from ftrain.comms.transport.channel import Identity, connect_blocking
 from ftrain.snapshot.fetch import fetch_images
 from ftrain.snapshot.protocol.messages import (
     AskInventory,

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from manager_process import Manager, Rank, until
 
-from ftrain.comms import local
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Notice, VersionId
+from ftrain.comms.transport import local
 from ftrain.snapshot.protocol.messages import ClientHello, ClientWelcome
 
 

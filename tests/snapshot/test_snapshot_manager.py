@@ -17,10 +17,10 @@ from manager_process import Manager, Rank, state, until
 
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.storage.files import LocalFile
-from ftrain.comms import local
-from ftrain.comms.disk_faults import FULL, disk_fault
 from ftrain.comms.errors import MemoryShortError, PeerLostError, StateError
+from ftrain.comms.files.disk_faults import FULL, disk_fault
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.transport import local
 from ftrain.snapshot.client import UNAVAILABLE
 from ftrain.snapshot.protocol.messages import (
     Begin,

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from ftrain.comms import local
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.host_memory import available_memory_bytes
-from ftrain.comms.links import LocalLink
+from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.transport import local
+from ftrain.comms.transport.links import LocalLink
 from ftrain.snapshot.memory import Budget, Region, map_fd, populate
 from ftrain.snapshot.protocol.messages import Committed, Flush
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from ftrain.comms.handoff import Handoff
+from ftrain.comms.files.handoff import Handoff
 from ftrain.snapshot.memory import Budget
 from ftrain.snapshot.spare_slots import SpareSlots
 

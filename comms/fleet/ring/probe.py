@@ -11,8 +11,6 @@ import threading
 import time
 from contextlib import suppress
 
-from ftrain.comms.addresses import host_id, set_congestion
-from ftrain.comms.bulk import round_trip_s, send_unpaced
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.listener import GREETING_S, Connection, Listener
@@ -25,6 +23,8 @@ from ftrain.comms.fleet.protocol.ring.chunk_frames import (
     HeadSender,
 )
 from ftrain.comms.protocol.handshake import Agreement
+from ftrain.comms.transport.addresses import host_id, set_congestion
+from ftrain.comms.transport.bulk import round_trip_s, send_unpaced
 from ftrain.comms.transport.strangers import source_of
 
 PROBE_BYTES_MAX = 1 << 30

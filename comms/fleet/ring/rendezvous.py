@@ -18,8 +18,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import cycle
 
-from ftrain.comms.addresses import WILDCARDS, host_id, set_congestion
-from ftrain.comms.bulk import send_unpaced
 from ftrain.comms.errors import (
     AuthenticationError,
     FtrainError,
@@ -47,8 +45,7 @@ from ftrain.comms.fleet.ring.ring import Ring
 from ftrain.comms.fleet.ring.shared_lane import SharedIn, SharedOut
 from ftrain.comms.fleet.ring.stream_lane import StreamIn, StreamOut
 from ftrain.comms.fleet.ring.striped_lane import StripedIn, StripedOut
-from ftrain.comms.protocol.handshake import Agreement, Identity
-from ftrain.comms.syscalls import (
+from ftrain.comms.host.syscalls import (
     F_ADD_SEALS,
     F_GET_SEALS,
     F_SEAL_GROW,
@@ -56,6 +53,9 @@ from ftrain.comms.syscalls import (
     F_SEAL_SHRINK,
     memfd_create,
 )
+from ftrain.comms.protocol.handshake import Agreement, Identity
+from ftrain.comms.transport.addresses import WILDCARDS, host_id, set_congestion
+from ftrain.comms.transport.bulk import send_unpaced
 
 _ARRIVED_MAX = 256  # lanes that nobody has asked for yet; the oldest is dropped for a newer one
 _ARRIVED_FEW = 16  # more than a change needs: then those that have hung up are dropped

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ftrain.comms.addresses import parse_address
 from ftrain.comms.errors import ConfigError
+from ftrain.comms.transport.addresses import parse_address
 
 LEASE_S_MIN = 2  # with etcd's default election timeout it grants no shorter one
 

@@ -17,10 +17,10 @@ import msgspec
 
 from ftrain.checkpoint.formats.segment import CHUNK_BYTES_MAX
 from ftrain.checkpoint.remote.filesystems import place_name
-from ftrain.comms.addresses import WILDCARDS, split_host
 from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError, UsageError
-from ftrain.comms.paths import require_expanded, require_local_path
+from ftrain.comms.files.paths import require_expanded, require_local_path
+from ftrain.comms.transport.addresses import WILDCARDS, split_host
 from ftrain.configs.schema import (
     OPTIONAL_FEATURES,
     FaultConfig,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from ftrain.comms.rank_tables import RankTables, Status
+from ftrain.comms.monitoring.rank_tables import RankTables, Status
 from ftrain.runtime.extensions.diagnosis.gpu_progress import Mark
 
 _KEPT = 4096  # more than fit in a launch queue

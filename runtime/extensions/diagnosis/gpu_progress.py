@@ -17,8 +17,8 @@ from dataclasses import dataclass
 import torch
 
 from ftrain.checkpoint import device
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 
 _POLL_S = 0.05
 _STALLED_AFTER_NS = 200_000_000  # without progress; also the time between two probes

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from ftrain.checkpoint.device import Stream, in_cuda_graph
-from ftrain.comms.rank_tables import OPERATIONS
+from ftrain.comms.monitoring.rank_tables import OPERATIONS
 from ftrain.runtime.base.collective_kernels import (
     Kernel,
     Operator,

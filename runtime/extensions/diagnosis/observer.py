@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import failed
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress

@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from ftrain.comms.rank_tables import COLLECTIVES_KEPT, OPERATIONS, RankTables, Status
+from ftrain.comms.monitoring.rank_tables import COLLECTIVES_KEPT, OPERATIONS, RankTables, Status
 from ftrain.runtime.base.process_group import backend_for, is_observable
 from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuOperation, GpuQueue, Span
 

@@ -13,10 +13,10 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from types import FrameType
 
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective
 from ftrain.comms.protocol.phases import Where
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.extensions.diagnosis import flight_recorder, wrapper

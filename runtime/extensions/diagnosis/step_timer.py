@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from time import monotonic_ns
 
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
 
 _LOADING, _COMPUTE, _WAITING, _OTHER = range(4)  # in the order of StepTimes

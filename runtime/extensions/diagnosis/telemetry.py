@@ -16,10 +16,10 @@ import torch.distributed as dist
 
 from ftrain.checkpoint.device import training_gpu
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS, missing
 from ftrain.runtime.base.patching.switches import guarded

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.attempts import is_later_launch
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded

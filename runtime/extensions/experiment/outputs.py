@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import xxhash
 
-from ftrain.comms.atomic_file import write_atomically
+from ftrain.comms.files.atomic_file import write_atomically
 
 FILE = "outputs.json"
 _ENTRIES_MAX = 256

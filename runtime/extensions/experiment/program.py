@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.extensions.experiment.records import Record
 from ftrain.runtime.step.generation import Generation
 

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ftrain.comms.atomic_file import write_atomically
+from ftrain.comms.files.atomic_file import write_atomically
 
 FILE = "trainers.json"
 _PLAIN_BYTES_MAX = 1 << 16

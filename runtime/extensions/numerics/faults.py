@@ -17,8 +17,8 @@ from torch.optim.optimizer import (
 )
 
 from ftrain.comms.environment import RankContext
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, FaultKind
 from ftrain.recovery.injection.numerical import (
     ONCE,

@@ -14,9 +14,9 @@ from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.checkpoint.non_finite_scan import Worst
 from ftrain.comms.errors import FtrainError, NumericsError
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
 from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.base.process_group import Agreement

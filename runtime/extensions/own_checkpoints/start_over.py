@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 from torch.optim.optimizer import Optimizer
 
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import StartedOverError
+from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.protocol.messages import ScriptStart
 from ftrain.runtime.base.patching.catalog import STEP_COUNTER
 from ftrain.runtime.base.patching.switches import guarded

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from torch.optim import Optimizer
 
+from ftrain.comms.monitoring.telemetry import WEIGHT_ONE, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import WEIGHT_ONE, Word
 from ftrain.runtime.extensions.pipeline.stage import StageState
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView

@@ -12,8 +12,8 @@ from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.fleet.site_advice import coordinator_advice
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.handshake import Identity
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.extensions.replicas.formation import Formation
 from ftrain.runtime.extensions.replicas.standing import Standing
 

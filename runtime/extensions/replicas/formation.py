@@ -9,8 +9,8 @@ from typing import Any
 
 import torch.distributed
 
-from ftrain.comms.addresses import parse_address
 from ftrain.comms.errors import FleetLeftError, PeerLostError
+from ftrain.comms.transport.addresses import parse_address
 
 torch_store: Any = torch.distributed  # whose stores have no types
 _TIMEOUT = timedelta(seconds=60)

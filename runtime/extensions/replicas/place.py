@@ -10,11 +10,11 @@ from contextlib import AbstractContextManager
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.comms.addresses import format_address
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.fleet.access import run_of
 from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.transport.addresses import format_address
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
 from ftrain.runtime.step.batch import Batch

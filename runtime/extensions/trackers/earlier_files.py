@@ -18,8 +18,8 @@ from typing import Any
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import rank_environment
+from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.runtime.base.patching.catalog import TRACKERS
 from ftrain.runtime.base.patching.patches import Patches
 

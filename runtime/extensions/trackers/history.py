@@ -23,10 +23,10 @@ from typing import TypeVar
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import FileQueue
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import NewStartError, StateError
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import RestorePlan, Skip
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.extensions.trackers import experiments

@@ -12,7 +12,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.runtime.extensions.trackers.history import History, Pending
 from ftrain.runtime.extensions.trackers.wrapping import around
 

@@ -32,7 +32,7 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.storage.directory import make_folders
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError, UsageError
-from ftrain.comms.paths import require_local_path
+from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.integrations.deepspeed import tags
 from ftrain.runtime.integrations.deepspeed.peers import Peers, group_peers

@@ -18,7 +18,7 @@ from ftrain.checkpoint.storage.files import NewFile
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import FtrainError, PeerLostError
-from ftrain.comms.process import run_in_background
+from ftrain.comms.host.process import run_in_background
 from ftrain.runtime.extensions.own_checkpoints.disk_space import room_maker
 from ftrain.runtime.integrations.deepspeed import tags
 from ftrain.runtime.integrations.deepspeed.peers import Peers, Report

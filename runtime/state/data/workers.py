@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from ftrain.comms.errors import SessionError
-from ftrain.comms.process import die_with_parent
+from ftrain.comms.host.process import die_with_parent
 from ftrain.runtime.base.patching.catalog import DATA_LOADER
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.data.parts import DataParts, has_state

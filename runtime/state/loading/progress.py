@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
 
 

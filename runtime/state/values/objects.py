@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.comms.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file
 
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 GENERATORS = (

@@ -28,8 +28,8 @@ from ftrain.comms.errors import (
     RestoreError,
     StateError,
 )
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.state.stages import stage_of

@@ -39,7 +39,6 @@ from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
 from ftrain.checkpoint.tensors import StateTensor, plan_image
-from ftrain.comms.background import briefly
 from ftrain.comms.environment import RankContext, RankEnvironment
 from ftrain.comms.errors import (
     CorruptionError,
@@ -49,7 +48,8 @@ from ftrain.comms.errors import (
     RunDirectoryError,
     UsageError,
 )
-from ftrain.comms.host_memory import host_memory
+from ftrain.comms.files.background import briefly
+from ftrain.comms.host.host_memory import host_memory
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED

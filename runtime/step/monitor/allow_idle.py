@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 
 from ftrain.comms.environment import launch_context
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.runtime.base import rank_process
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
+from ftrain.comms.monitoring.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
 from ftrain.runtime.base.patching.catalog import COLLECTIVE_COUNT
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.process_group import current_group

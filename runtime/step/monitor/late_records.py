@@ -24,7 +24,7 @@ import msgspec
 import torch
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of, use_in_thread
-from ftrain.comms.background import FileQueue
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.runtime.step.monitor.step_clock import GpuDuration
 

@@ -9,8 +9,8 @@ from types import FrameType
 
 from ftrain.checkpoint.device import cuda_in_use
 from ftrain.comms.environment import RankContext
+from ftrain.comms.monitoring.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.comms.protocol.phases import Where
-from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import guarded

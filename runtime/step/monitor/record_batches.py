@@ -16,9 +16,9 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.background import FileQueue
-from ftrain.comms.events import EventLog
-from ftrain.comms.telemetry import FILE_BYTES, STEP_RECORDS_AT
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.monitoring.events import EventLog
+from ftrain.comms.monitoring.telemetry import FILE_BYTES, STEP_RECORDS_AT
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.runtime.step.monitor.late_records import append_missing
 

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.background import BRIEF_S, FileQueue
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 from ftrain.runtime.step.monitor.late_records import LateRecords, recover_pending
 from ftrain.runtime.step.monitor.record_batches import RecordBatches

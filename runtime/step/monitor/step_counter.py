@@ -24,8 +24,8 @@ from torch.optim.optimizer import (
 
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
+from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
 from ftrain.comms.protocol.messages import ScriptStart
-from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.base.patching.catalog import STEP_COUNTER

@@ -9,8 +9,8 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Mtbf
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.patching.catalog import BUDGET
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.budget.hook_cost import digest_ns, recording_ns

@@ -7,8 +7,8 @@ from functools import partial
 
 from torch.optim import Optimizer
 
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.base.process_group import backends
 from ftrain.runtime.base.stop_signals import STOPS

@@ -6,7 +6,7 @@ from collections import deque
 from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.state.values.samples import Sample, sample_digest
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl

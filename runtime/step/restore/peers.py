@@ -12,10 +12,10 @@ from functools import partial
 
 from ftrain.checkpoint.formats.header import ImageState
 from ftrain.checkpoint.formats.image import ImageReader
-from ftrain.comms.channel import Identity
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import CorruptionError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import NodePlace, RestorePlan, VersionId
+from ftrain.comms.transport.channel import Identity
 from ftrain.runtime.step.restore.restorer import Found, ReadsAhead
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 from ftrain.snapshot.fetch import fetch_images

@@ -20,9 +20,9 @@ from typing import Any, Protocol
 
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base import rank_process
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.loss_watch import LossWatch

@@ -14,12 +14,12 @@ from typing import Any
 
 from forked_script import Forked
 
-from ftrain.comms.channel import check_bind
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.server import FleetServer, decode_hard
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.transport.channel import check_bind
 
 SECRET = bytes(32)
 SCRIPT = Path(__file__).with_name("fleet_process.py")

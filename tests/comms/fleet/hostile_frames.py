@@ -14,8 +14,6 @@ import xxhash
 from fleet_samples import SECRET
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import parse_address
-from ftrain.comms.channel_blocking import authenticate
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.messages import PeerStatus
 from ftrain.comms.fleet.protocol.place import Place
@@ -29,6 +27,8 @@ from ftrain.comms.protocol.handshake import (
     Identity,
     ServerHandshake,
 )
+from ftrain.comms.transport.addresses import parse_address
+from ftrain.comms.transport.channel_blocking import authenticate
 from ftrain.comms.transport.tls import TlsHandshake
 
 Dial = Callable[[], socket.socket]

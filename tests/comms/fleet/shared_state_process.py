@@ -18,11 +18,11 @@ from typing import Any
 import torch
 import xxhash
 
-from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.shared_state import Role, Serving, fetch, serve, synchronise
+from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 
 class Process:

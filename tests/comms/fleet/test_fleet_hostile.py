@@ -57,8 +57,14 @@ from ftrain.comms.fleet.protocol.state_messages import StateAsk
 from ftrain.comms.fleet.ring import shared_lane
 from ftrain.comms.fleet.ring.rendezvous import RingSettings
 from ftrain.comms.fleet.settings import FleetSettings
+from ftrain.comms.host.syscalls import (
+    F_ADD_SEALS,
+    F_SEAL_GROW,
+    F_SEAL_SEAL,
+    F_SEAL_SHRINK,
+    memfd_create,
+)
 from ftrain.comms.protocol.handshake import Identity
-from ftrain.comms.syscalls import F_ADD_SEALS, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, memfd_create
 from ftrain.runtime.extensions.replicas.standing import Standing
 
 F_SEAL_WRITE = 8

@@ -263,14 +263,14 @@ def stranger(port, first=b""):
 def set_timeouts(monkeypatch, seconds):
     monkeypatch.setattr(shared_port, "_PREFIX_S", seconds)
     monkeypatch.setattr("ftrain.comms.fleet.listener.GREETING_S", seconds)
-    monkeypatch.setattr("ftrain.comms.channel.TLS_HANDSHAKE_S", seconds)
+    monkeypatch.setattr("ftrain.comms.transport.channel.TLS_HANDSHAKE_S", seconds)
 
 
 def test_strangers_are_bounded_and_leave_the_fleet_alone(monkeypatch, capfd):
     set_timeouts(monkeypatch, 600)
     monkeypatch.setattr(shared_port, "_STRANGERS_MAX", 32)
     monkeypatch.setattr("ftrain.comms.fleet.listener._STRANGERS_MAX", 16)
-    monkeypatch.setattr("ftrain.comms.channel.HANDSHAKES_MAX", 16)
+    monkeypatch.setattr("ftrain.comms.transport.channel.HANDSHAKES_MAX", 16)
     rng = random.Random(1)
     hello = TlsHandshake(ClientHandshake(access(9).identity, b"x" * 32, bytes(32))).start()
     with two_sites() as (fleets, coordinator, port, _), ExitStack() as stack:

@@ -12,7 +12,6 @@ import torch
 from fleet_samples import SECRET, Coordinator, until
 from s3_server import free_port
 
-from ftrain.comms.channel import Identity, connect
 from ftrain.comms.errors import PeerLostError, UsageError
 from ftrain.comms.fleet import site_check
 from ftrain.comms.fleet.access import Access
@@ -41,6 +40,7 @@ from ftrain.comms.fleet.site_advice import (
     outbound_problem,
 )
 from ftrain.comms.fleet.site_check import SiteChecks, check_site, checker_identity
+from ftrain.comms.transport.channel import Identity, connect
 from ftrain.comms.transport.shared_port import SharedPort
 
 OWN = Identity("run", "fleet", -1, 0)

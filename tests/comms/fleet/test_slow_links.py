@@ -6,13 +6,13 @@ import socket
 import pytest
 from launching import wait_for
 
-from ftrain.comms.events import EventLog
 from ftrain.comms.fleet.link_reporter import LinkReporter
 from ftrain.comms.fleet.protocol.messages import LinkCounters, Member, View
 from ftrain.comms.fleet.protocol.plausible import fault_of_counters
 from ftrain.comms.fleet.protocol.slow_links import SlowLinks
 from ftrain.comms.fleet.ring.counters import LinkTraffic, TcpState
 from ftrain.comms.fleet.ring.lanes import _busy_s, _Sending, read_tcp_state
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.launch.common.events import VerdictEvent, read_log, write_fleet_notice
 

@@ -18,8 +18,6 @@ import pytest
 import torch
 from test_collectives import memory
 
-from ftrain.comms.addresses import bound_address, listen_tcp, parse_address
-from ftrain.comms.channel_blocking import authenticate
 from ftrain.comms.errors import AuthenticationError, FtrainError, LocalProtocolError, PeerLostError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.peer_listener import PeerListener
@@ -29,6 +27,8 @@ from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
 from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
 from ftrain.comms.fleet.ring.work import Work
 from ftrain.comms.protocol.handshake import SITE_CHECK, ClientHandshake, Identity, ServerHandshake
+from ftrain.comms.transport.addresses import bound_address, listen_tcp, parse_address
+from ftrain.comms.transport.channel_blocking import authenticate
 from ftrain.comms.transport.tls import is_buffered, server_context
 
 SECRET = b"s" * 32

@@ -10,7 +10,8 @@ import pytest
 from coordinated_job import DONE, STARTING, Job, running
 from status_files import write_as_other_host
 
-from ftrain.comms.process import pid_namespace
+from ftrain.comms.host.process import pid_namespace
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,
@@ -23,7 +24,6 @@ from ftrain.comms.protocol.messages import (
     WriteTask,
 )
 from ftrain.comms.protocol.waits import TransferMeter, Wait
-from ftrain.comms.telemetry import Word
 from ftrain.launch.agent import rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.transfers import NodeTransfers

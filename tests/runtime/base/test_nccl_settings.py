@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.diagnosis_messages import NCCL_RETRIES_FOR_EVER, GroupProgress
 from ftrain.comms.protocol.messages import NodePlace
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.base import nccl_retries
 from ftrain.runtime.base.nccl_retries import NcclRetries, nccl_settings, retry_time_s
 

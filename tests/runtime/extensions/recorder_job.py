@@ -14,9 +14,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.fsdp import fully_shard
 
 from ftrain.comms.environment import rank_environment
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.extensions.diagnosis.recorder import parse_counts
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.budget.hook_cost import recording_ns

@@ -18,9 +18,9 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 
 from ftrain.comms.environment import rank_environment
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.base import collective_kernels
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from ftrain.comms import fingerprints
+from ftrain.comms.monitoring import fingerprints
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.launch.agent import ranks
 from ftrain.launch.reporting.incidents import ResumeRecord

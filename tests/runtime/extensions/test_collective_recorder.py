@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from forked_script import Forked
 
-from ftrain.comms.rank_tables import COLLECTIVES_KEPT, RankTables, Status
-from ftrain.comms.telemetry import PAGE_BYTES, TelemetryPage
+from ftrain.comms.monitoring.rank_tables import COLLECTIVES_KEPT, RankTables, Status
+from ftrain.comms.monitoring.telemetry import PAGE_BYTES, TelemetryPage
 from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuQueue, Span
 from ftrain.runtime.extensions.diagnosis.gpu_progress import Mark
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import ftrain
-from ftrain.comms.handoff import Handoff
+from ftrain.comms.files.handoff import Handoff
 from ftrain.runtime.extensions.fast_restart.compiler import caches, files
 from ftrain.runtime.extensions.fast_restart.compiler.files import CompiledFiles, install_first_ranks
 from ftrain.runtime.state.compiled_shapes import SHAPES

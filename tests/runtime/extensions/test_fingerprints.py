@@ -9,9 +9,14 @@ import pytest
 import torch
 from live_samples import assert_equal_samples
 
-from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
+from ftrain.comms.monitoring.fingerprints import (
+    FingerprintLog,
+    StateSample,
+    StepFingerprint,
+    Writer,
+)
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.extensions.checks.restart.digests import batch_digest
 
 

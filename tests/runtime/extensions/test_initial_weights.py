@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.autograd.profiler_legacy import profile
 
-from ftrain.comms.handoff import Handoff
+from ftrain.comms.files.handoff import Handoff
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, RecoveryConfig
 from ftrain.runtime.base.patching import switches

@@ -12,8 +12,8 @@ import torch
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from ftrain.checkpoint.storage.unfinished_saves import remove_unfinished, replacing
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import Formation, RestorePlan, ScriptStart
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.runtime.extensions.own_checkpoints import start_over
 from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import ftrain
-from ftrain.comms.fingerprints import FingerprintLog, Writer
+from ftrain.comms.monitoring.fingerprints import FingerprintLog, Writer
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan
-from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.base.patching.catalog import RESTART_CHECK
 from ftrain.runtime.extensions.checks.restart.observer import RestartCheckObserver
 from ftrain.runtime.step.observers import base

@@ -15,7 +15,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import ftrain
 from ftrain.checkpoint.formats.codec import encode_tree
-from ftrain.comms.fingerprints import StateSample
+from ftrain.comms.monitoring.fingerprints import StateSample
 from ftrain.runtime.extensions.checks import step_trace
 from ftrain.runtime.extensions.checks.restart.differences import small_differences
 from ftrain.runtime.session import driven

@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import ftrain
 from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, RankEnvironment, encode_context
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import Formation, RestorePlan, VersionId
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import FtrainConfig, SnapshotConfig
 from ftrain.runtime import session as session_module
 

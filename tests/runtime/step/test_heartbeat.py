@@ -7,7 +7,7 @@ import math
 import pytest
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.telemetry import Word
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.step.monitor.heartbeat import telemetry_page
 
 

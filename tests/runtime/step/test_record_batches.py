@@ -9,8 +9,8 @@ import time
 import pytest
 from launching import wait_for
 
-from ftrain.comms.events import read_events
-from ftrain.comms.telemetry import TelemetryPage
+from ftrain.comms.monitoring.events import read_events
+from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.runtime.step.monitor import record_batches
 from ftrain.runtime.step.monitor.records import StepRecords
 

@@ -14,8 +14,8 @@ from torch.distributed import DistNetworkError, HashStore
 
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.errors import RestoreError
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Where
-from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.step.monitor.main_thread import locate

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import torch
 
 import ftrain
-from ftrain.comms.events import read_events
+from ftrain.comms.monitoring.events import read_events
 from ftrain.runtime.step.generation import Generation
 from ftrain.runtime.step.monitor import late_records
 from ftrain.runtime.step.monitor.late_records import LateRecords, recover_pending

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint
+from ftrain.comms.monitoring.fingerprints import FingerprintLog, StateSample, StepFingerprint
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.runtime.extensions.checks.restart.differences import (
     BATCH,

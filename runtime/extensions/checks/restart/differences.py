@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree
-from ftrain.comms.fingerprints import StateSample
+from ftrain.comms.monitoring.fingerprints import StateSample
 from ftrain.runtime.extensions.checks.restart.digests import SnapshotSampler
 from ftrain.runtime.state.fp8 import is_pickle
 from ftrain.runtime.state.resume_notes import BUFFER

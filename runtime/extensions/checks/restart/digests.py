@@ -11,7 +11,7 @@ import xxhash
 
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
-from ftrain.comms.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
+from ftrain.comms.monitoring.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
 from ftrain.runtime.state.values.digests import batch_digest as batch_digest
 
 WORD_BYTES = 8

@@ -19,7 +19,7 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.checkpoint.weak_tensor import WeakTensor
-from ftrain.comms.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
+from ftrain.comms.monitoring.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
 from ftrain.runtime.extensions.checks.restart.digests import (
     WORD_BYTES,
     SampledWords,

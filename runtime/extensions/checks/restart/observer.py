@@ -16,15 +16,15 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import RestartDiffersError, StateError
-from ftrain.comms.fingerprints import (
+from ftrain.comms.monitoring.fingerprints import (
     FingerprintLog,
     StateSample,
     StepFingerprint,
     Writer,
     read_result,
 )
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.patching.catalog import RESTART_CHECK
 from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.checks.restart.comparison import (

@@ -13,9 +13,9 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import ConfigError, StateError, UsageError
+from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.patching.catalog import CACHED
 from ftrain.runtime.base.patching.switches import contained, is_on

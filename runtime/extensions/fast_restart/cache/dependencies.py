@@ -21,7 +21,7 @@ import xxhash
 
 from ftrain.comms.environment import inherited_environment, is_rank_variable
 from ftrain.comms.errors import StateError
-from ftrain.comms.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.extensions.fast_restart.cache.fingerprint import Fingerprint, hidden_readers
 from ftrain.runtime.extensions.fast_restart.cache.hooks import (
     ARGUMENTS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.handoff import launch_handoff, shared_directory
+from ftrain.comms.files.handoff import launch_handoff, shared_directory
 from ftrain.configs.schema import FtrainConfig
 
 _ANNOUNCED = "cached-"

@@ -18,8 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms.background import FileQueue
-from ftrain.comms.handoff import Handoff
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.files.handoff import Handoff
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.patching.catalog import COMPILE_CACHES, check, missing
 from ftrain.runtime.base.patching.patches import Patches

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import variable
-from ftrain.comms.handoff import Handoff
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.handoff import Handoff
 
 LIBRARY = ".so"
 AUTOTUNED = ".best_config"

@@ -20,7 +20,7 @@ import xxhash
 from torch._C._distributed_c10d import Store
 
 from ftrain.comms.environment import RankContext
-from ftrain.comms.handoff import launch_handoff
+from ftrain.comms.files.handoff import launch_handoff
 from ftrain.runtime.base.collective_kernels import work_of
 from ftrain.runtime.extensions.fast_restart.in_place.groups import meet, open_store
 from ftrain.runtime.extensions.fast_restart.in_place.router import Collective

@@ -11,10 +11,10 @@ import time
 from functools import partial
 from typing import NoReturn
 
-from ftrain.comms.background import FileQueue
-from ftrain.comms.handoff import launch_handoff
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.files.handoff import launch_handoff
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park
-from ftrain.comms.telemetry import Word
 from ftrain.runtime.base.process_group import peer_failed
 from ftrain.runtime.extensions.fast_restart.in_place.rank import InPlaceRank, installed
 from ftrain.runtime.state.compiled_shapes import HANDOFF_NAME, SHAPES

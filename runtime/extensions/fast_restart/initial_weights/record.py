@@ -9,7 +9,7 @@ from typing import NoReturn
 import msgspec
 import torch
 
-from ftrain.comms.handoff import Handoff
+from ftrain.comms.files.handoff import Handoff
 
 _OFF = "init-off"  # no rank skips anything
 _BROADCAST = "init-broadcast"  # some rank needs the values that DDP broadcasts

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from ftrain.comms.environment import RankContext
-from ftrain.comms.handoff import launch_handoff
+from ftrain.comms.files.handoff import launch_handoff
 from ftrain.runtime.base.patching.catalog import SKIP_INIT, missing
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import contained, guarded, on_failure

@@ -21,7 +21,7 @@ from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
 from ftrain.comms.environment import current_environment
-from ftrain.comms.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.base.collective_kernels import never_compiled
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.fast_restart.compiler.files import default_cache_directory

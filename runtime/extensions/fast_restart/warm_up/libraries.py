@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftrain.comms.environment import watch_environment
-from ftrain.comms.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.base.collective_kernels import never_compiled
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.fast_restart.warm_up.settings import Settings

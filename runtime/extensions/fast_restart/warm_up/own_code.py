@@ -18,7 +18,7 @@ from contextlib import suppress
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any
 
-from ftrain.comms.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.base.patching.patches import Patches
 
 _OF_EVERY_CLASS = ("__dict__", "__weakref__", "__module__", "__doc__")

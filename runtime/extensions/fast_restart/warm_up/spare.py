@@ -22,7 +22,7 @@ from torch._C._distributed_c10d import TCPStore
 
 from ftrain.checkpoint.device import release_cached_memory
 from ftrain.comms.environment import RankContext, rank_environment
-from ftrain.comms.handoff import launch_handoff, run_handoff
+from ftrain.comms.files.handoff import launch_handoff, run_handoff
 from ftrain.runtime.base import rank_process
 from ftrain.runtime.base.patching.catalog import IN_PLACE, WARM_SPARES, check
 from ftrain.runtime.base.patching.patches import Patches

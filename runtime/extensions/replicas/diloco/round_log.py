@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ftrain.comms.background import BRIEF_S, FileQueue
-from ftrain.comms.events import EventLog
+from ftrain.comms.files.background import BRIEF_S, FileQueue
+from ftrain.comms.monitoring.events import EventLog
 from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Purpose, Record
 
 

@@ -28,7 +28,7 @@ from ftrain.comms.errors import (
     RemoteProtocolError,
     RunDirectoryError,
 )
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.host.syscalls import memfd_create
 
 PACKET_BYTES_MAX = 100_000
 PACKET_DESCRIPTORS_MAX = 250  # the kernel's own limit is 253

@@ -19,7 +19,7 @@ from pathlib import Path
 import ftrain
 from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError
-from ftrain.comms.kernel_files import cgroup_directories, keyed_numbers
+from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers
 
 # What an OSError says when this process, or the system, has no descriptor left.
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})

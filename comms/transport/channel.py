@@ -2,7 +2,7 @@
 
 A connection begins with the challenge of :mod:`ftrain.comms.protocol.handshake` and goes on with
 the frames of :mod:`ftrain.comms.protocol.frames`. The blocking twin for ranks is in
-:mod:`ftrain.comms.channel_blocking`, and re-exported here.
+:mod:`ftrain.comms.transport.channel_blocking`, and re-exported here.
 
 The sockets are driven directly, not through asyncio's streams: bulk data is received straight
 into the caller's buffer, and no byte is lost when a waiting task is cancelled.
@@ -24,19 +24,6 @@ from typing import Any
 import xxhash
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import (
-    bound_address,
-    check_bind,
-    listen_tcp,
-    parse_address,
-    tune,
-)
-from ftrain.comms.bulk import send_frames
-from ftrain.comms.channel_blocking import (
-    BlockingChannel,
-    connect_blocking,
-    unreachable,
-)
 from ftrain.comms.errors import (
     FtrainError,
     LocalProtocolError,
@@ -59,6 +46,19 @@ from ftrain.comms.protocol.handshake import (
     Handshake,
     Identity,
     ServerHandshake,
+)
+from ftrain.comms.transport.addresses import (
+    bound_address,
+    check_bind,
+    listen_tcp,
+    parse_address,
+    tune,
+)
+from ftrain.comms.transport.bulk import send_frames
+from ftrain.comms.transport.channel_blocking import (
+    BlockingChannel,
+    connect_blocking,
+    unreachable,
 )
 from ftrain.comms.transport.shared_port import accept_offer, take_passed
 from ftrain.comms.transport.strangers import Strangers, source_of

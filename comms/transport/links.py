@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ftrain.comms.errors import PeerLostError, RemoteProtocolError
-from ftrain.comms.local import LocalSocket, close_all
+from ftrain.comms.transport.local import LocalSocket, close_all
 
 _QUEUED_MAX = 4096  # a slot of each rank of a large node is told in one message
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from ftrain.comms.kernel_files import keyed_numbers, read_text
+from ftrain.comms.host.kernel_files import keyed_numbers, read_text
 
 _NODES = "sys/devices/system/node"
 _CPUSET = re.compile(r"^Mems_allowed_list:\s*(\S+)", re.M)

@@ -1,6 +1,6 @@
 """How much memory this process may use, and how much of it is free.
 
-Only the NUMA nodes that :mod:`ftrain.comms.numa` calls usable are counted.
+Only the NUMA nodes that :mod:`ftrain.comms.host.numa` calls usable are counted.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from ftrain.comms.kernel_files import cgroup_directories, keyed_numbers, read_text
-from ftrain.comms.numa import MemoryNodes, memory_nodes, node_meminfo
+from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, read_text
+from ftrain.comms.host.numa import MemoryNodes, memory_nodes, node_meminfo
 
 _UNLIMITED_BYTES = 1 << 60  # cgroup v1 writes "no limit" as a number near 2**63
 

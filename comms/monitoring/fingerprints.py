@@ -15,8 +15,8 @@ from dataclasses import astuple, dataclass, replace
 
 import msgspec
 
+from ftrain.comms.monitoring.telemetry import FILE_BYTES, PAGE_BYTES, STEP_RECORDS_AT
 from ftrain.comms.protocol.messages import RestartCheck, VersionId
-from ftrain.comms.telemetry import FILE_BYTES, PAGE_BYTES, STEP_RECORDS_AT
 
 STEPS_KEPT = 1 << 16
 SAMPLE_SMALL_BYTES_MAX = 2 * 1024 * 1024

@@ -7,8 +7,8 @@ import struct
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ftrain.comms.addresses import is_loopback
 from ftrain.comms.protocol.frames import DATA_BYTES_MAX, FrameSender
+from ftrain.comms.transport.addresses import is_loopback
 
 _LOWER_EFFORT = 1 << 2  # RFC 8622, as a byte of the header
 STALLED_S = 10.0  # without the peer taking anything

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.process import start_ticks
+from ftrain.comms.host.process import start_ticks
 from ftrain.comms.wire import BAD_INPUT
 
 _FOLDER = "disk-faults"

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
-from ftrain.comms.syscalls import pidfd_getfd, pidfd_open, pidfd_send_signal
+from ftrain.comms.host.syscalls import pidfd_getfd, pidfd_open, pidfd_send_signal
 
 _POLL_S_MIN, _POLL_S_MAX = 0.001, 0.05
 _POLL_SHARE = 0.1  # of the time waited so far, so that a short wait ends promptly

@@ -13,13 +13,13 @@ from dataclasses import astuple, replace
 from enum import IntEnum
 from typing import Any
 
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import (
     GroupProgress,
     PendingCollective,
     ReplicaDigest,
     StepTimes,
 )
-from ftrain.comms.telemetry import TelemetryPage, Word
 
 OPERATIONS = (
     "all_reduce",

@@ -1,4 +1,4 @@
-"""The blocking twin of :class:`ftrain.comms.channel.Channel`, for ranks and tools."""
+"""The blocking twin of :class:`ftrain.comms.transport.channel.Channel`, for ranks and tools."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from typing import Any
 import xxhash
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import parse_address, tune
-from ftrain.comms.bulk import limit_receiving, limit_window, timeval
 from ftrain.comms.errors import FtrainError, PeerLostError, ProtocolError, RemoteProtocolError
 from ftrain.comms.protocol.frames import (
     DATA_BYTES_MAX,
@@ -32,6 +30,8 @@ from ftrain.comms.protocol.handshake import (
     Handshake,
     Identity,
 )
+from ftrain.comms.transport.addresses import parse_address, tune
+from ftrain.comms.transport.bulk import limit_receiving, limit_window, timeval
 from ftrain.comms.transport.tls import TlsHandshake, is_buffered
 
 
@@ -115,7 +115,7 @@ class BlockingChannel:
         return self._socket.fileno()
 
     def limit_receiving(self, nbytes: int, *, if_short: bool = False) -> None:
-        """See :func:`~ftrain.comms.bulk.limit_receiving`."""
+        """See :func:`~ftrain.comms.transport.bulk.limit_receiving`."""
         limit_receiving(self._socket, nbytes, if_short=if_short)
 
     def readable(self) -> bool:
@@ -191,7 +191,7 @@ def connect_blocking(
     """Connect to ``host:port`` and authenticate, both within ``timeout_s``.
 
     Later calls may each wait as long without anything moving. Raises as
-    :func:`ftrain.comms.channel.connect`.
+    :func:`ftrain.comms.transport.channel.connect`.
     """
     handshake = ClientHandshake(identity, secret, secrets.token_bytes(NONCE_BYTES))
     host, port = parse_address(address)

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import FileQueue
 from ftrain.comms.clock import Clock, SystemClock
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import FileQueue
 
 
 class EventLog:
