@@ -37,7 +37,7 @@ from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.server import FleetServer
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import Formation, RestorePlan
-from ftrain.runtime.base.config.resolve import resolve
+from ftrain.configs.parser.resolve import resolve
 
 llama = SimpleNamespace(**runpy.run_path(str(ROOT / "examples" / "llama" / "train.py")))
 CACHE = Path(tempfile.gettempdir()) / f"llama-corpus-{os.getuid()}"

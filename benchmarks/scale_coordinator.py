@@ -24,8 +24,8 @@ from ftrain.comms.host.process import allow_many_descriptors
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.protocol.messages import NodeGone
 from ftrain.comms.transport.addresses import bound_address, listen_tcp
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.exporter.collector import JobSource, RunCollector
-from ftrain.runtime.base.config.resolve import resolve
 
 LOCAL_WORLD = 8
 STEP_S = 1.5

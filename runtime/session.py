@@ -21,8 +21,8 @@ from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
+from ftrain.configs.parser.installation import require_hydra
 from ftrain.runtime.adapters import adapters, first
-from ftrain.runtime.base.config.installation import require_hydra
 from ftrain.runtime.base.failures import recorded
 from ftrain.runtime.base.patching.catalog import check
 from ftrain.runtime.base.patching.switches import disable, is_on
@@ -655,7 +655,7 @@ def environment_with(config: Any) -> RankEnvironment:
     if config is None:
         return rank_environment()
     require_hydra()
-    from ftrain.runtime.base.config.session_config import configured  # OmegaConf is slow to import
+    from ftrain.configs.parser.session_config import configured  # OmegaConf is slow to import
 
     return configured(rank_environment(), config, note)
 

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 import yaml
 
+from ftrain.configs.parser.aliases import with_public_keys
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.cli import commands
-from ftrain.runtime.base.config.aliases import with_public_keys
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md"])

@@ -93,7 +93,7 @@ LET_OFF: dict[tuple[str, str], str] = {
     ): "builds subclasses of list and of module classes",
     (
         "patching",
-        "runtime/base/config/repository.py",
+        "configs/parser/repository.py",
     ): "restores a setting of Hydra after composing",
     ("patching", "runtime/base/failures.py"): "decorates ftrain's own functions",
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",

@@ -35,9 +35,9 @@ _NEW_PARENTS = {
     ),
     ("launch", "launch.coordinator"): "progress",
     ("launch", "launch.supervisor"): "options",
-    ("launch", "runtime.base.config"): "resolve",
+    ("launch", "configs.parser"): "resolve",
     ("runtime", "runtime.base"): (
-        "attempts collective_kernels config failures framework_packages process_group "
+        "attempts collective_kernels failures framework_packages process_group "
         "rank_process stop_signals"
     ),
     ("runtime", "runtime.extensions"): (
@@ -81,9 +81,11 @@ PREFIXES = {
     "comms.traffic": "comms.fleet.protocol.traffic",
     "comms.traffic.protocol": "comms.fleet.protocol.traffic",
     "launch.reporting._compat": "_compat.reporting",
+    "runtime.base.config": "configs.parser",
     "runtime.budget.observer": "runtime.step.observers.budget",
     "runtime.check": "runtime.extensions.checks.restart",
     "runtime.compiler.shapes": "runtime.state.compiled_shapes",
+    "runtime.config": "configs.parser",
     "runtime.diagnosis.cost": "runtime.step.budget.hook_cost",
     "runtime.features": "runtime.base.patching",
     "runtime.integrations.notices": "runtime.base.notices",

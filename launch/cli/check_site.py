@@ -37,14 +37,14 @@ from ftrain.comms.transport.addresses import (
 )
 from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.comms.transport.shared_port import listen_as_coordinator
+from ftrain.configs.parser.keys import groups
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DilocoConfig, FleetConfig, FtrainConfig
 from ftrain.launch.cli.site_estimates import Estimates
 from ftrain.launch.reporting.schedule import duration_text
 from ftrain.launch.supervisor.fleet_network import network_warnings, shared_port
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.start import with_joining_address
-from ftrain.runtime.base.config.keys import groups
-from ftrain.runtime.base.config.resolve import resolve
 
 _OWN = ("--parameters", "--sites")
 _COUNT = re.compile(r"(\d+\.?\d*(?:e\+?\d{1,2})?)([kmbt]?)", re.IGNORECASE)

@@ -17,12 +17,12 @@ from typing import Any
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.host.process import python_command
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.launchers import launcher_of
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments
-from ftrain.runtime.base.config.resolve import resolve
 
 _PROBE = "ftrain.launch.worker.update_probe"
 _UPDATES_MIN = 8

@@ -12,6 +12,7 @@ import msgspec
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import read_job
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.common.events import VerdictEvent, event_fields
 from ftrain.launch.common.run_directory import group_directories, read_run_record
@@ -19,7 +20,6 @@ from ftrain.launch.common.telemetry_log import TELEMETRY_FILE, read_telemetry, v
 from ftrain.launch.supervisor.options import Parser
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules
-from ftrain.runtime.base.config.resolve import resolve
 
 
 def diagnose_command(tokens: Sequence[str]) -> int:

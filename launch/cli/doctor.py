@@ -23,9 +23,9 @@ from ftrain.comms.host.numa import memory_nodes
 from ftrain.comms.host.process import become_subreaper
 from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.comms.host.syscalls import memfd_create
+from ftrain.configs.parser.installation import require_hydra
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
-from ftrain.runtime.base.config.installation import require_hydra
 from ftrain.runtime.base.patching.catalog import TESTED
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.pages import ALLOW_MBIND, SpillCheck

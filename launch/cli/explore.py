@@ -14,6 +14,7 @@ from pathlib import Path
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import ConfigError, RunDirectoryError, UsageError
 from ftrain.comms.files.paths import require_local_path
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.exploration.explorer import Explorer, Settings
 from ftrain.launch.reporting.exploration import FOUND, NONE_FOUND
@@ -21,7 +22,6 @@ from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.scratch import check_scratch_launch
 from ftrain.recovery.injection.injector import check_host
 from ftrain.recovery.protocol.exploration.probes import INJECTABLE
-from ftrain.runtime.base.config.resolve import resolve
 
 REPORT_FILE = "report.html"
 _EXIT_CODES = {NONE_FOUND: 0, FOUND: 1}

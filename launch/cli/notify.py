@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from ftrain.comms.environment import NOTIFY_URL_VARIABLE
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.notifications import Run, notification
 from ftrain.launch.notify.receivers import DeliveryError, payload
 from ftrain.launch.supervisor.notifying import configured_receivers
 from ftrain.launch.supervisor.options import Parser, parse_launch
-from ftrain.runtime.base.config.resolve import resolve
 
 
 def notify_command(tokens: Sequence[str]) -> int:

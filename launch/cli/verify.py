@@ -20,6 +20,7 @@ import msgspec
 from ftrain.comms.environment import VERIFY_VARIABLE, VerifyPlan, inherited_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.host.process import python_command
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments
@@ -30,7 +31,6 @@ from ftrain.recovery.protocol.divergence import (
     differences,
     kill_steps,
 )
-from ftrain.runtime.base.config.resolve import resolve
 
 STEPS = 30
 _PROGRESS_S = 5.0

@@ -29,6 +29,7 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
 from ftrain.comms.host.process import python_command
+from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.selftest import checks
 from ftrain.launch.selftest.directories import Directories
@@ -48,7 +49,6 @@ from ftrain.launch.selftest.scenarios import (
 )
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.rendezvous import StoppedWaiting
-from ftrain.runtime.base.config.resolve import to_overrides
 
 _JOB = str(Path(__file__).with_name("job.py"))
 _PROBE = "ftrain.launch.selftest.probe"

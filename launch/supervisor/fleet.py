@@ -38,6 +38,7 @@ from ftrain.comms.host.process import (
 from ftrain.comms.job import job_file_name
 from ftrain.comms.transport.addresses import check_bind, format_address, listen_tcp
 from ftrain.comms.transport.shared_port import listen_as_coordinator
+from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FleetConfig, FtrainConfig
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, fleet_run_id
@@ -56,7 +57,6 @@ from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import assign_faults
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
-from ftrain.runtime.base.config.resolve import to_overrides
 
 _END_S = 3.0  # for the coordinator to let another one take its place
 _FORCED_S = 10.0  # for groups to end once they are forced to

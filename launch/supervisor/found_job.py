@@ -9,14 +9,14 @@ from dataclasses import replace
 
 from ftrain.comms.environment import adopt_environment, variable
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.resolve import changed_keys
+from ftrain.configs.parser.values import escaped
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.command_channel import FoundJob, without_hooks
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.script import is_this_python
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
-from ftrain.runtime.base.config.resolve import changed_keys
-from ftrain.runtime.base.config.values import escaped
 
 _RANKS = ("launch.nproc_per_node", "launch.local_nodes", "launch.nnodes", "fleet.groups")
 _OWN_OPTIONS = ("--run-dir", "--local-nodes", "--spares", "--replica-groups", "faults")
@@ -68,7 +68,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     ours = _keys(request)
     absolute: list[str] = []  # ftrain's own paths, which the job's directory must not change
     if job.directory != os.getcwd():
-        from ftrain.runtime.base.config.compose import override_text  # resolve() has checked Hydra
+        from ftrain.configs.parser.compose import override_text  # resolve() has checked Hydra
 
         launch = config.launch
         paths = {"launch.run_dir": launch.run_dir, "launch.log_dir": launch.log_dir}

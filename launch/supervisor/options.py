@@ -17,6 +17,10 @@ from typing import Any, NoReturn
 
 from ftrain.comms.environment import VERIFY_VARIABLE, inherited_environment
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.installation import require_hydra
+from ftrain.configs.parser.keys import groups, is_override
+from ftrain.configs.parser.sources import UserConfig, locate
+from ftrain.configs.parser.values import escaped
 from ftrain.launch.supervisor.torchrun_options import (
     FLAGS,
     NAMES,
@@ -25,10 +29,6 @@ from ftrain.launch.supervisor.torchrun_options import (
     node_range,
     translate,
 )
-from ftrain.runtime.base.config.installation import require_hydra
-from ftrain.runtime.base.config.keys import groups, is_override
-from ftrain.runtime.base.config.sources import UserConfig, locate
-from ftrain.runtime.base.config.values import escaped
 
 EXAMPLES = """\
 The command line has three parts:
@@ -417,6 +417,6 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
 def _literal(text: str) -> str:
     """An override's value that keeps its quotes, and that is not interpolated."""
     require_hydra()
-    from ftrain.runtime.base.config.compose import override_text
+    from ftrain.configs.parser.compose import override_text
 
     return override_text(escaped(text))

@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FtrainConfig, StoreConfig
 from ftrain.launch.common.script import check_program
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.programs import command_of, with_command
-from ftrain.runtime.base.config.resolve import to_overrides
 
 
 def check_scratch_launch(command: str, request: LaunchRequest, config: FtrainConfig) -> None:

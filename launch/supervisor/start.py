@@ -46,6 +46,7 @@ from ftrain.comms.transport.addresses import (
     parse_address,
     source_address,
 )
+from ftrain.configs.parser.resolve import resolve, to_yaml
 from ftrain.configs.schema import (
     EventsConfig,
     FaultsConfig,
@@ -95,7 +96,6 @@ from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED
-from ftrain.runtime.base.config.resolve import resolve, to_yaml
 from ftrain.snapshot.memory import in_words
 
 _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a fork server with torch in it

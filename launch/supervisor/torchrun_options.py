@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.host.process import STOP_SIGNALS
-from ftrain.runtime.base.config.installation import require_hydra
-from ftrain.runtime.base.config.option_values import (
+from ftrain.configs.parser.installation import require_hydra
+from ftrain.configs.parser.option_values import (
     ETCD_PORT,
     RANK_WORDS,
     count_ranks,
     split_filters,
 )
-from ftrain.runtime.base.config.option_values import with_port as with_port
-from ftrain.runtime.base.config.values import BOOLEANS, escaped
+from ftrain.configs.parser.option_values import with_port as with_port
+from ftrain.configs.parser.values import BOOLEANS, escaped
 
 # Accepted with a note: the option, and why it changes nothing.
 NO_EFFECT = {
@@ -241,7 +241,7 @@ def _ranks(ranks: Given) -> int:
 def _filter_list(text: str) -> str:
     """torchrun's list, in which two commas stand for one, as the value of an override."""
     require_hydra()
-    from ftrain.runtime.base.config.compose import override_text
+    from ftrain.configs.parser.compose import override_text
 
     return override_text(escaped(split_filters(text)))
 

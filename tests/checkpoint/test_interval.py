@@ -8,7 +8,7 @@ import pytest
 
 from ftrain.checkpoint.interval import Interval, best_interval_s, lost_share
 from ftrain.comms.errors import UsageError
-from ftrain.runtime.base.config.resolve import resolve, to_overrides
+from ftrain.configs.parser.resolve import resolve, to_overrides
 
 
 def expected_s(interval_s: float, cost_s: float, mtbf_s: float) -> float:

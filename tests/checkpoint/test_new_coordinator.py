@@ -27,12 +27,12 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.comms.transport.addresses import bound_address, listen_tcp
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.coordinator.state import HardStore
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.membership.roster import places_of
-from ftrain.runtime.base.config.resolve import resolve
 
 SETTINGS = ["detection.node_lease_s=600"]
 PARENTS = ((1, None), (2, VersionId(1, 30)), (3, VersionId(2, 40)))

@@ -19,9 +19,9 @@ from own_host import on_host
 from s3_server import free_port
 
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.supervisor.scheduler_job import EXIT_REPEATED
 from ftrain.launch.supervisor.start import launch
-from ftrain.runtime.base.config.resolve import resolve
 
 OLDEST = "1.33"
 

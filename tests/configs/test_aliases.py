@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.parser.resolve import resolve, to_overrides, to_yaml
+from ftrain.configs.parser.sources import UserConfig, locate
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.injection.faults import check_fault, parse_fault
-from ftrain.runtime.base.config.resolve import resolve, to_overrides, to_yaml
-from ftrain.runtime.base.config.sources import UserConfig, locate
 
 each_key = pytest.mark.parametrize(
     ("new", "old", "text", "value", "other"),

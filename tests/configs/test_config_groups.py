@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from omegaconf import OmegaConf
 
+from ftrain.configs.parser.aliases import with_public_keys, with_stored_keys
+from ftrain.configs.parser.resolve import groups, resolve, to_yaml
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.recovery.injection.faults import check_schedule
-from ftrain.runtime.base.config.aliases import with_public_keys, with_stored_keys
-from ftrain.runtime.base.config.resolve import groups, resolve, to_yaml
 
 
 def test_yaml_defaults_are_the_dataclass_defaults() -> None:
@@ -63,7 +63,7 @@ def test_printed_configuration_names_every_value() -> None:
 def test_resolving_needs_no_torch() -> None:
     program = (
         "import sys\n"
-        "from ftrain.runtime.base.config.resolve import resolve\n"
+        "from ftrain.configs.parser.resolve import resolve\n"
         "resolve(['faults=kill_rank', 'launch.nproc_per_node=2'])\n"
         "assert 'torch' not in sys.modules\n"
     )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.parser.resolve import is_override, resolve
 from ftrain.configs.schema import FaultConfig
-from ftrain.runtime.base.config.resolve import is_override, resolve
 
 
 def test_values_of_every_type() -> None:

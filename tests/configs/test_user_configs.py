@@ -11,10 +11,10 @@ import pytest
 from omegaconf import OmegaConf
 
 from ftrain.comms.errors import ConfigError, UsageError
+from ftrain.configs.parser.resolve import changed_keys, resolve, to_overrides
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.cli import commands
 from ftrain.launch.supervisor.options import parse_launch
-from ftrain.runtime.base.config.resolve import changed_keys, resolve, to_overrides
 
 ROOT = Path(__file__).resolve().parents[2]
 

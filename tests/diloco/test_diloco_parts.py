@@ -8,8 +8,8 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import ConfigError, SessionError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.runtime.extensions.replicas.buckets import Bucket
 from ftrain.runtime.extensions.replicas.diloco.fragments import Shard, make_fragments
 from ftrain.runtime.extensions.replicas.diloco.outer import OuterState

@@ -11,12 +11,12 @@ from framework_runs import FRAMEWORKS
 from launching import launched, run_launch
 
 import ftrain
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.cli.verify import _compare
 from ftrain.launch.common.launchers import refuse_launcher
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.recovery.protocol.divergence import TraceRecord
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.testing import verify
 
 # It imports its trainer late, overrides fit() twice, and trains a second trainer.

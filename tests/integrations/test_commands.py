@@ -16,11 +16,11 @@ from launching import Launch, run_launch, wait_for
 from s3_server import free_port
 
 import ftrain
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.command_channel import FoundJob, with_hooks, without_hooks
 from ftrain.launch.supervisor.found_job import check_job, enter_job, misplaced_options
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import command_of
-from ftrain.runtime.base.config.resolve import resolve
 
 KILL = "faults=kill_rank", "faults.at_step=8"
 TRAIN = """

@@ -10,8 +10,8 @@ from launching import launched, rows
 from test_non_finite import schedule
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.cli import main
-from ftrain.runtime.base.config.resolve import resolve
 
 EVERY = "numerics.audit_every_steps=3"
 

@@ -11,9 +11,9 @@ from budget_runs import require_undisturbed_weights
 from launching import launched, rows, wait_for
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.node_file import node_file_path, read_node_file
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.runtime.step.budget.pacer import Pacer
 from ftrain.runtime.step.observers.budget import BudgetObserver
 from ftrain.snapshot.protocol.schedule import NEVER, Schedule, ScheduleStatus

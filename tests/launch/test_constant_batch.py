@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader
 
 import ftrain
 from ftrain.comms.errors import ConfigError, SessionError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.recovery.injection.coordinator_hold import let_go
-from ftrain.runtime.base.config.resolve import resolve
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
 

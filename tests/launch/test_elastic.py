@@ -10,10 +10,10 @@ from launching import INTERVAL, launched, wait_for
 from test_same_command import free_endpoint, host  # noqa: F401
 
 from ftrain.comms.errors import ConfigError, UsageError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.reporting.status import read_status
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.recovery.injection.coordinator_hold import hold_node, let_go
-from ftrain.runtime.base.config.resolve import resolve
 
 # Parity is at most one snapshot interval behind, also on a busy machine.
 OPTIONS = (

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.supervisor.options import EXAMPLES, parse_launch
-from ftrain.runtime.base.config.resolve import resolve
 
 
 @pytest.mark.parametrize(

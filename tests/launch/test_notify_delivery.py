@@ -13,13 +13,13 @@ import yaml
 from launching import wait_for
 from webhook import TOKEN, receiving
 
+from ftrain.configs.parser.resolve import resolve, to_overrides
 from ftrain.launch.cli import main
 from ftrain.launch.common import notifications
 from ftrain.launch.common.notifications import EventNotifications, Run, notification
 from ftrain.launch.notify import outbox, receivers, sender
 from ftrain.launch.notify.outbox import Outbox
 from ftrain.launch.notify.receivers import Command, DeliveryError, Webhook, payload
-from ftrain.runtime.base.config.resolve import resolve, to_overrides
 
 RUN = Run("r")
 MARKUP = "<!channel> @here <http://a|b> *x* & $(touch pwned) `touch pwned` '\"; é\0\udcff"

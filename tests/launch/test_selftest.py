@@ -15,6 +15,7 @@ from s3_server import free_port
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.protocol.messages import RankFailure, RestorePlan, VersionId
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.cli import commands
 from ftrain.launch.cli.selftest import report_text
@@ -33,7 +34,6 @@ from ftrain.launch.selftest.results import (
     StateDigest,
 )
 from ftrain.launch.selftest.scenarios import plan_scenarios, ranks_per_node, unequal_hosts
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.snapshot.network import Interfaces
 
 SECRET = "a-secret-of-this-test"

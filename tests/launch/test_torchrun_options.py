@@ -14,12 +14,12 @@ from torch.distributed import run as torchrun
 from torch.distributed.argparse_util import check_env, env
 
 from ftrain.comms.errors import UsageError
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.cli import main
 from ftrain.launch.common import devices
 from ftrain.launch.common.script import check_program
 from ftrain.launch.supervisor.options import parse_launch
-from ftrain.runtime.base.config.resolve import resolve
 
 VALUES = {
     "nnodes": "2",

@@ -8,12 +8,12 @@ from ftrain.checkpoint.protocol.agreement import key_of
 from ftrain.checkpoint.protocol.rank_sets import ranks_of
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.messages import Held, NodePlace, RestorePlan, Share, VersionId
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, lost_stages, stage_marker
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory
-from ftrain.runtime.base.config.resolve import resolve
 
 ON = RecoveryConfig(checkfree=True)
 

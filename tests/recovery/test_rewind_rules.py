@@ -8,8 +8,8 @@ import pytest
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.messages import Skip
+from ftrain.configs.parser.resolve import resolve
 from ftrain.recovery.protocol.rewind import DEPTH, RunExtent, pins, plan_rewind
-from ftrain.runtime.base.config.resolve import resolve
 
 
 @pytest.mark.parametrize(

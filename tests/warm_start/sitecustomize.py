@@ -14,7 +14,7 @@ _PROCESSES = {
     " ftrain.runtime.integrations.deepspeed.state ftrain.runtime.integrations.automatic"
     " ftrain.runtime.step.monitor.main_thread ftrain.runtime.step.monitor.step_counter rank_caches",
     "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job"
-    " ftrain.launch.supervisor.fleet ftrain.runtime.base.config.compose"
+    " ftrain.launch.supervisor.fleet ftrain.configs.parser.compose"
     " launcher_caches encodings.idna",
     "ftrain.launch.agent": "ftrain.launch.agent.node_agent encodings.idna",
     "ftrain.launch.coordinator": "ftrain.launch.coordinator.job_coordinator",

@@ -17,7 +17,7 @@ from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset
 
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.base.config.keys import nearest
+from ftrain.configs.parser.keys import nearest
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.extensions.checks.unsaved.program import Program
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach

@@ -13,11 +13,11 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
     StopRequest,
 )
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common import events
 from ftrain.launch.coordinator.failure_rate import HISTORY_FILE, JobFailureRate
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory
-from ftrain.runtime.base.config.resolve import resolve
 
 HOUR = 3600.0
 THROTTLED = HardwareFinding("throttling", "GPU 3", "is throttled (temperature)")

@@ -24,6 +24,7 @@ from ftrain.comms.protocol.messages import (
     WriteTask,
 )
 from ftrain.comms.protocol.waits import TransferMeter, Wait
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.agent import rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.transfers import NodeTransfers
@@ -33,7 +34,6 @@ from ftrain.launch.common.waits import WaitTracker, read_waits
 from ftrain.recovery.protocol.membership.effects import Handover
 from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
 from ftrain.recovery.protocol.membership.transitions import Phase
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.snapshot.protocol.messages import Flushed, FlushProgress, RebuildProgress
 from ftrain.snapshot.protocol.rescue import RescueInventory, RescueResult
 

@@ -15,6 +15,7 @@ from ftrain.comms.fleet.protocol.messages import PeerStatus
 from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.protocol.messages import NodeGone, Notice, RankFailure, StopRequest
 from ftrain.comms.protocol.waits import Wait
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.cli.commands import main
 from ftrain.launch.common import waits
 from ftrain.launch.common.waits import WaitTracker, read_waits, recorded
@@ -23,7 +24,6 @@ from ftrain.recovery.protocol.membership.elastic import ElasticMembership, Elast
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.numerics import NumericsRules
-from ftrain.runtime.base.config.resolve import resolve
 
 
 def wait_of(job):

@@ -15,7 +15,7 @@ import torch
 
 import ftrain
 from ftrain.comms.errors import NumericsError
-from ftrain.runtime.base.config.resolve import resolve
+from ftrain.configs.parser.resolve import resolve
 from ftrain.runtime.base.patching import switches
 from ftrain.runtime.base.patching.catalog import OPTIONAL, SESSION, SPIKES
 from ftrain.runtime.base.patching.patches import Patches

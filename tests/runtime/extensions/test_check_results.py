@@ -8,10 +8,10 @@ import pytest
 
 from ftrain.comms.monitoring import fingerprints
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.agent import ranks
 from ftrain.launch.reporting.incidents import ResumeRecord
 from ftrain.recovery.protocol.restart_check import combined
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.runtime.extensions.checks.restart.results import UnsavedNote, ValuesResult
 from ftrain.runtime.extensions.checks.unsaved.advice import Remedy
 from ftrain.runtime.state.resume_notes import Note, Severity

@@ -8,7 +8,7 @@ import torch
 
 import ftrain
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.base.config.resolve import resolve
+from ftrain.configs.parser.resolve import resolve
 
 
 class Counter:

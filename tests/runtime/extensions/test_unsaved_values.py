@@ -14,9 +14,9 @@ from dataclasses import replace
 import pytest
 
 import ftrain
+from ftrain.configs.parser import session_config
+from ftrain.configs.parser.resolve import resolve
 from ftrain.runtime import session as session_module
-from ftrain.runtime.base.config import session_config
-from ftrain.runtime.base.config.resolve import resolve
 from ftrain.runtime.extensions.checks.restart import generators
 from ftrain.runtime.extensions.checks.unsaved import check
 from ftrain.runtime.state.kept import KEPT

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 import ftrain
-import ftrain.runtime.base.config.session_config  # once, instead of in each rank
+import ftrain.configs.parser.session_config  # once, instead of in each rank
 import ftrain.runtime.session
 from ftrain.comms.environment import RankEnvironment, rank_environment
 

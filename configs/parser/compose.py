@@ -16,9 +16,8 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
-from ftrain.configs.schema import NEW_KEYS
-from ftrain.runtime.base.config.aliases import check_aliases, stored_key, with_stored_keys
-from ftrain.runtime.base.config.keys import (
+from ftrain.configs.parser.aliases import check_aliases, stored_key, with_stored_keys
+from ftrain.configs.parser.keys import (
     OVERRIDE,
     group_types,
     join_key,
@@ -27,8 +26,9 @@ from ftrain.runtime.base.config.keys import (
     unknown_key,
     walk,
 )
-from ftrain.runtime.base.config.repository import Layer, Repository
-from ftrain.runtime.base.config.sources import UserConfig
+from ftrain.configs.parser.repository import Layer, Repository
+from ftrain.configs.parser.sources import UserConfig
+from ftrain.configs.schema import NEW_KEYS
 
 INTERPOLATIONS_MAX = 2000  # lookups to resolve the whole configuration
 

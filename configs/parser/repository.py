@@ -29,10 +29,10 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.base.config.keys import BUILT_IN, group_types, nearest
-from ftrain.runtime.base.config.sources import SUFFIXES, UserConfig
-from ftrain.runtime.base.config.values import BOOLEANS
-from ftrain.runtime.base.config.yaml_file import Document, read_document
+from ftrain.configs.parser.keys import BUILT_IN, group_types, nearest
+from ftrain.configs.parser.sources import SUFFIXES, UserConfig
+from ftrain.configs.parser.values import BOOLEANS
+from ftrain.configs.parser.yaml_file import Document, read_document
 
 INCLUDES_MAX = 200
 

@@ -13,12 +13,12 @@ from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ConfigError, SessionError
+from ftrain.configs.parser.keys import is_override
+from ftrain.configs.parser.resolve import changed_keys, resolve
+from ftrain.configs.parser.sources import UserConfig, locate
+from ftrain.configs.parser.values import escaped
+from ftrain.configs.parser.yaml_file import DEPTH_MAX
 from ftrain.configs.schema import FtrainConfig, public_name
-from ftrain.runtime.base.config.keys import is_override
-from ftrain.runtime.base.config.resolve import changed_keys, resolve
-from ftrain.runtime.base.config.sources import UserConfig, locate
-from ftrain.runtime.base.config.values import escaped
-from ftrain.runtime.base.config.yaml_file import DEPTH_MAX
 
 # What a rank does by itself. Every other key needs the launcher's processes.
 STANDALONE_KEYS = frozenset(

@@ -13,7 +13,7 @@ from fractions import Fraction
 from types import UnionType
 from typing import Any, get_args, get_origin, get_type_hints
 
-from ftrain.runtime.base.config.keys import join_key, known_keys
+from ftrain.configs.parser.keys import join_key, known_keys
 
 BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 

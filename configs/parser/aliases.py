@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.parser.values import converted
 from ftrain.configs.schema import NEW_KEYS
-from ftrain.runtime.base.config.values import converted
 
 _STORED_KEYS = {new: old for old, new in NEW_KEYS.items()}
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 import yaml
 
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.base.config.keys import join_key
+from ftrain.configs.parser.keys import join_key
 
 FILE_BYTES_MAX = 256 * 1024
 DEPTH_MAX = 16

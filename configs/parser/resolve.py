@@ -21,6 +21,14 @@ from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.files.paths import require_expanded, require_local_path
 from ftrain.comms.transport.addresses import WILDCARDS, split_host
+from ftrain.configs.parser.aliases import stored_key, with_public_keys
+from ftrain.configs.parser.installation import require_hydra
+from ftrain.configs.parser.keys import group_types, join_key, known_keys, nearest, walk
+from ftrain.configs.parser.keys import groups as groups
+from ftrain.configs.parser.keys import is_override as is_override
+from ftrain.configs.parser.option_values import count_ranks, expand_short_forms
+from ftrain.configs.parser.sources import UserConfig
+from ftrain.configs.parser.values import converted, escaped, unit_hint
 from ftrain.configs.schema import (
     OPTIONAL_FEATURES,
     FaultConfig,
@@ -31,14 +39,6 @@ from ftrain.configs.schema import (
     public_name,
 )
 from ftrain.recovery.injection.faults import KINDS, PHASES
-from ftrain.runtime.base.config.aliases import stored_key, with_public_keys
-from ftrain.runtime.base.config.installation import require_hydra
-from ftrain.runtime.base.config.keys import group_types, join_key, known_keys, nearest, walk
-from ftrain.runtime.base.config.keys import groups as groups
-from ftrain.runtime.base.config.keys import is_override as is_override
-from ftrain.runtime.base.config.option_values import count_ranks, expand_short_forms
-from ftrain.runtime.base.config.sources import UserConfig
-from ftrain.runtime.base.config.values import converted, escaped, unit_hint
 
 _CREDENTIALS = re.compile(r"(?<=://)[^\s'\"]*@")
 _WEB_URL = re.compile(r"https?://[^\s'\"]+")
@@ -63,7 +63,7 @@ def resolve(
     key or choice; credentials in a URI are not shown.
     """
     require_hydra()
-    from ftrain.runtime.base.config.compose import compose
+    from ftrain.configs.parser.compose import compose
 
     origins: dict[str, str] = {}
     try:
@@ -98,7 +98,7 @@ def to_overrides(config: FtrainConfig) -> list[str]:
 
     That launch is a part or a trial of this one, so it gets no receivers of notifications.
     """
-    from ftrain.runtime.base.config.compose import override_text
+    from ftrain.configs.parser.compose import override_text
 
     changed = changed_keys(dataclasses.replace(config, notify=NotifyConfig())).items()
     return [f"{public_name(key)}={override_text(escaped(value))}" for key, value in changed]
