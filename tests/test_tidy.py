@@ -24,8 +24,13 @@ from ftrain._compat.paths import MOVED
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# Each package may import itself, those to its right, and configs, which imports nothing.
 PACKAGES = ("launch", "runtime", "recovery", "snapshot", "checkpoint", "comms", "configs")
+# Each may import itself and those to its right. The parser checks values against the faults and
+# formats that exist, so it stands above them. The rest of configs/ imports nothing.
+IMPORT_ORDER = (
+    *("launch", "runtime", "configs.parser", "recovery", "snapshot", "checkpoint"),
+    *("comms.fleet", "comms", "configs"),
+)
 FOLDERS = (*PACKAGES, "tests", "examples", "benchmarks")
 
 FUNCTION_LINES_MAX = 70
@@ -91,10 +96,6 @@ LET_OFF: dict[tuple[str, str], str] = {
         "patching",
         "runtime/extensions/fast_restart/cache/hooks.py",
     ): "builds subclasses of list and of module classes",
-    (
-        "patching",
-        "configs/parser/repository.py",
-    ): "restores a setting of Hydra after composing",
     ("patching", "runtime/base/failures.py"): "decorates ftrain's own functions",
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
@@ -177,16 +178,22 @@ Complaints = Iterator[tuple[int, str]]
 
 
 def import_direction(source: Source) -> Complaints:
-    """A package imports itself, those to its right, and configs."""
+    """Imports go only downward, in the order of IMPORT_ORDER."""
     if not source.is_package_code:
         return
-    allowed = set(PACKAGES[PACKAGES.index(source.folder) :])
+    own = _position(source.path.replace("/", "."))
     for line, name in source.imports():
         parts = name.split(".")
         if parts[0] in PACKAGES:
             yield line, f"imports {name}: write ftrain.{name}"
-        elif parts[0] == "ftrain" and len(parts) > 1 and parts[1] in set(PACKAGES) - allowed:
-            yield line, f"{source.folder} must not import {name}"
+        elif parts[0] == "ftrain" and _position(".".join(parts[1:])) < own:
+            yield line, f"{IMPORT_ORDER[own]} must not import {name}"
+
+
+def _position(module: str) -> int:
+    """The module's place in IMPORT_ORDER; the import root's own modules come last."""
+    found = (n for n, layer in enumerate(IMPORT_ORDER) if f"{module}.".startswith(f"{layer}."))
+    return next(found, len(IMPORT_ORDER))
 
 
 def protocol_purity(source: Source) -> Complaints:
@@ -481,10 +488,13 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (import_direction, "snapshot/x.py", "from ftrain import runtime"),
     (import_direction, "configs/x.py", "from ftrain.comms import errors"),
     (import_direction, "launch/x.py", "from comms import errors"),
+    (import_direction, "comms/wire.py", "from ftrain.comms.fleet.protocol import messages"),
+    (import_direction, "configs/parser/x.py", "from ftrain.runtime.base.patching import catalog"),
+    (import_direction, "recovery/x.py", "from ftrain.configs.parser.resolve import resolve"),
     (protocol_purity, PROTOCOL, "import time"),
     (protocol_purity, PROTOCOL, "from torch import Tensor"),
     (protocol_purity, PROTOCOL, "def f():\n    from random import random"),
-    (protocol_purity, PROTOCOL, "from ftrain.comms import channel"),
+    (protocol_purity, PROTOCOL, "from ftrain.comms import wire"),
     (protocol_purity, "snapshot/protocol/deep/x.py", "import os"),
     (protocol_purity, PROTOCOL, "def f():\n    return open('x')"),
     (environment_reads, "launch/x.py", "import os\nvalue = os.environ['X']"),

@@ -254,7 +254,7 @@ async def check_site(
 ) -> SiteReport:
     """Have the coordinator check this host, whose ``access`` has a :func:`checker_identity`.
 
-    Raises UsageError if this host can't listen, and as :func:`~ftrain.comms.transport.channel.connect`.
+    Raises UsageError if this host can't listen, and as :func:`connect`.
     """
     with closing(ProbeListener(access)) as stand_in:
         request = CheckSite(stand_in.place, coordinator, ranks, connections)

@@ -5,8 +5,8 @@ else read it.  An aligned 8-byte store is atomic on every platform torch runs on
 sees half a word; nothing here waits for anybody.  Times are CLOCK_MONOTONIC nanoseconds.
 
 The page is 64 KiB: the words below take its first 2 KiB, the boundary ring the next 2 KiB; the
-rest holds the tables of ``comms/monitoring/rank_tables.py``.  In the file, the records of
-``comms/monitoring/fingerprints.py`` follow it, and from ``STEP_RECORDS_AT`` on the newest step records.  A
+rest holds the tables of ``rank_tables.py``.  In the file, the records of
+``fingerprints.py`` follow it, and from ``STEP_RECORDS_AT`` on the newest step records.  A
 rank appends its Python stack to those when the agent sends it ``STACK_FILE_SIGNAL``.
 """
 

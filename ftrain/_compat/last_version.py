@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.saving import Committed, only_healed
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.saving import Committed, only_healed
 from ftrain.comms.protocol.messages import NodeReport, VersionId
 
 

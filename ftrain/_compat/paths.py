@@ -126,6 +126,8 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.mates": ("comms.fleet.group_peers",),
     "comms.fleet.progress": ("comms.fleet.operations",),
     "comms.fleet.protocol.orders": ("comms.fleet.protocol.notices",),
+    "comms.fleet.protocol.ring.chunk_frames": ("comms.fleet.protocol.ring.chunk_frames",),
+    "comms.fleet.protocol.ring.ring": ("comms.fleet.protocol.ring.ring",),
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
     "recovery.protocol.membership.saving": ("_compat.last_version",),

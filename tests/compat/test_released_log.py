@@ -5,7 +5,7 @@ import re
 import pytest
 from store_run import RELEASES
 
-from ftrain.comms.monitoring.events import EventLog, read_events
+from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.events import UnknownEvent, read_log, write_event
 from ftrain.launch.report import show_report, tell

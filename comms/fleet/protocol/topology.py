@@ -2,8 +2,8 @@
 
 Every chunk passes every link of the ring, so the slowest one is what counts.  Members of one host
 stand together; between hosts links are probed, by one member of each, a few at a time and rarely
-(:mod:`ftrain.comms.fleet.protocol.traffic.probing`).  Another order is wanted only if the slowest link
-would be clearly faster (:mod:`ftrain.comms.fleet.protocol.traffic.ring_order`); then the ring changes as
+(:mod:`.traffic.probing`).  Another order is wanted only if the slowest link
+would be clearly faster (:mod:`.traffic.ring_order`); then the ring changes as
 it does when somebody joins, which stops nobody.
 
 Finding an order may take seconds in a large fleet, so whoever runs this asks :func:`better_order`

@@ -1,7 +1,7 @@
 """A lane of several TCP connections, maybe by several ways, for which it stands in as one.
 
 Chunks are cut into pieces, and each connection carries as many as it can
-(:mod:`ftrain.comms.fleet.protocol.traffic.striping`).  What comes is put together in memory of the lane,
+(:mod:`..protocol.traffic.striping`).  What comes is put together in memory of the lane,
 so a ring sees whole frames in the order in which they were sent.  A connection that ends or stands
 still takes nothing along while there is another.
 """

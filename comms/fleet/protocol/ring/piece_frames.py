@@ -11,7 +11,7 @@ and repeats that one's header.  A piece is a header of 64 bytes, and its bytes::
     48  u32   bytes of the piece, which follow
     52  12 B  tag: keyed BLAKE2b of bytes 0..52 and the number of pieces before it on the connection
 
-As in :mod:`ftrain.comms.fleet.protocol.ring.chunk_frames` the header is authenticated, the bytes are only
+As in :mod:`.chunk_frames` the header is authenticated, the bytes are only
 checked against corruption.
 """
 
