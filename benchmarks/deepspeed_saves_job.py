@@ -24,9 +24,9 @@ WRITERS: dict[str, dict[str, Any]] = {
 def engine_of(arm: str, width: int, layers: int) -> Any:
     """A DeepSpeed engine that saves in this way."""
     if arm == "ftrain":
-        import ftrain.runtime.deepspeed
+        import ftrain.deepspeed
 
-        ftrain.runtime.deepspeed.use()
+        ftrain.deepspeed.use()
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # takes minutes to build
     deepspeed.init_distributed("gloo", verbose=False)
     torch.manual_seed(1)

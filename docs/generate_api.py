@@ -24,6 +24,20 @@ INTRODUCTION = """\
 
 Signatures and docstrings of the public Python API. New users start with the
 [tutorial](../guide/tutorial.md).
+
+## What is public
+
+Later releases keep these working:
+
+- The names on this page, at these import paths, with the arguments, methods and attributes that it
+  describes.
+- The [command line](cli.md), with its exit codes and environment variables.
+- The [configuration](configuration.md) keys.
+- The documented files and event fields of the [run directory](run_directory.md), the
+  [checkpoint format](checkpoint_format.md) and the [metrics](metrics.md).
+
+All other modules, such as those under `ftrain.runtime` and `ftrain.comms`, are internal, and what
+is added to them may change in any release. Their import paths of 0.4.0 and earlier keep working.
 """
 
 EXPORTS = [name for name in ftrain.__all__ if not name.startswith("_")]
@@ -49,32 +63,20 @@ SECTIONS = {
     ),
     "DCP backend": (
         "[Checkpoints](checkpoints.md#the-torchdistributedcheckpoint-backend)",
-        {"ftrain.runtime.dcp": ["FtrainWriter", "FtrainReader"]},
+        {"ftrain.dcp": ["FtrainWriter", "FtrainReader"]},
     ),
     "DeepSpeed checkpoint engine": (
         "[DeepSpeed](deepspeed.md#checkpoint-engine)",
-        {"ftrain.runtime.deepspeed": ["use", "complete_tags", "verify", "export"]},
+        {"ftrain.deepspeed": ["use", "complete_tags", "verify", "export"]},
     ),
     "Fleet collectives": (
         "[Fleet collectives](fleet.md)",
         {
-            "ftrain.comms.fleet.fleet": ["Fleet"],
-            "ftrain.comms.fleet.collectives": [
-                "all_reduce",
-                "broadcast",
-                "reduce_scatter",
-                "all_gather",
-            ],
-            "ftrain.comms.fleet.operations": ["FleetHandle"],
-            "ftrain.comms.fleet.ring.arithmetic": ["Reduction"],
-            "ftrain.comms.fleet.ring.quantise": ["Quantisation", "Scheme"],
-            "ftrain.comms.fleet.shared_state": [
-                "synchronise",
-                "Role",
-                "Synchronised",
-                "serve",
-                "fetch",
-            ],
+            "ftrain.fleet": [
+                *("Fleet", "all_reduce", "broadcast", "reduce_scatter", "all_gather"),
+                *("FleetHandle", "Reduction", "Quantisation", "Scheme"),
+                *("synchronise", "Role", "Synchronised", "serve", "Serving", "fetch"),
+            ]
         },
     ),
 }
@@ -136,7 +138,8 @@ def describe_class(name: str, node: ast.ClassDef, kind: type) -> Iterator[str]:
     """The constructor or the fields, the docstring, and the public methods and properties."""
     methods = [member for member in node.body if isinstance(member, ast.FunctionDef)]
     constructor = next((method for method in methods if method.name == "__init__"), None)
-    if constructor and name not in ("FleetHandle", "Attachment"):  # only ftrain creates them
+    only_ftrain_creates_it = name in ("FleetHandle", "Serving", "Attachment")
+    if constructor and not only_ftrain_creates_it:
         yield code(signature(name, constructor))
     elif issubclass(kind, enum.Enum):
         yield code("\n".join(f"{name}.{member.name}" for member in kind))

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftrain
-import ftrain.runtime.deepspeed
+import ftrain.deepspeed
 
 CONTEXT, BATCH = 8, 64
 
@@ -22,7 +22,7 @@ parser.add_argument("--steps", type=int, default=200, help="micro-batches")
 parser.add_argument("--local_rank", type=int, help="passed by DeepSpeed's launcher")
 arguments = parser.parse_args()
 
-ftrain.runtime.deepspeed.use()  # optional; on CPU it avoids minutes of compiling
+ftrain.deepspeed.use()  # optional; on CPU it avoids minutes of compiling
 deepspeed.init_distributed("nccl" if torch.cuda.is_available() else "gloo")
 torch.manual_seed(0)
 

@@ -1,7 +1,9 @@
 """ftrain: fault-tolerant distributed training on PyTorch.
 
-These names and the modules that the manual describes are the public API.  ``import ftrain`` stays
-cheap: torch is imported when :class:`Session` is first used.
+The public API is ``__all__`` of this module and of ``adapters``, ``dcp``, ``deepspeed``, ``fleet``
+and ``testing``, as docs/reference/api.md describes it.  All other modules are internal.
+
+``import ftrain`` stays cheap: torch is imported when :class:`Session` is first used.
 """
 
 from __future__ import annotations
@@ -19,11 +21,13 @@ from ftrain.comms.errors import (
     FleetLeftError,
     FtrainError,
     MemoryShortError,
+    NumericsError,
     ObjectStoreError,
     PeerLostError,
     RestoreCheckError,
     RestoreError,
     RunDirectoryError,
+    RunEndedError,
     SessionError,
     StateError,
     SuspectError,
@@ -48,12 +52,14 @@ __all__ = [
     "FleetLeftError",
     "FtrainError",
     "MemoryShortError",
+    "NumericsError",
     "ObjectStoreError",
     "PeerLostError",
     "Pipeline",
     "RestoreCheckError",
     "RestoreError",
     "RunDirectoryError",
+    "RunEndedError",
     "Session",
     "SessionError",
     "StateError",

@@ -2,7 +2,7 @@
 
 ::
 
-    from ftrain.runtime.dcp import FtrainReader, FtrainWriter
+    from ftrain.dcp import FtrainReader, FtrainWriter
 
     writer = FtrainWriter("checkpoints")
     dcp.save({"model": model, "optimizer": optimizer}, storage_writer=writer, checkpoint_id="100")

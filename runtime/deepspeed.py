@@ -1,6 +1,6 @@
 """Lazy, verified checkpoints for DeepSpeed scripts, by one line before ``deepspeed.initialize``::
 
-    ftrain.runtime.deepspeed.use()
+    ftrain.deepspeed.use()
 
 docs/reference/deepspeed.md describes what changes.  :func:`use` imports DeepSpeed.
 """
@@ -99,7 +99,7 @@ def _load_chosen(load: Any, engine: Any, *args: Any, **kwargs: Any) -> Any:
                 raise UsageError(
                     "this DeepSpeed loads ZeRO-3 without optimizer states from torch files "
                     f"only: install deepspeed>=0.20.3, or convert {folder} with "
-                    "ftrain.runtime.deepspeed.export"
+                    "ftrain.deepspeed.export"
                 )
     path, client_state = load(*call.args, **call.kwargs)
     step = engine.global_steps  # stays 0 if only the weights are loaded

@@ -90,6 +90,19 @@ def test_source_paths_exist(page):
     ]
 
 
+def test_the_manual_and_the_examples_use_no_internal_module():
+    """The API page and the upgrade steps name internal packages, in order to say what they are."""
+    pages = [ROOT / "README.md", *ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/*.md")]
+    internal = re.compile(rf"\bftrain\.(?:{'|'.join(PACKAGES)})\b[\w.]*")
+    found = {
+        path.name: set(names)
+        for path in (*pages, *ROOT.glob("examples/**/*.py"))
+        if (names := internal.findall(path.read_text()))
+    }
+    packages = {"ftrain.runtime", "ftrain.comms"}
+    assert found == {"api.md": packages, "upgrading.md": packages}
+
+
 @pytest.mark.parametrize(
     "script", sorted(f"docs/{one.name}" for one in ROOT.glob("docs/generate_*"))
 )

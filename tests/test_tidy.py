@@ -25,9 +25,10 @@ from ftrain._compat.paths import MOVED
 ROOT = Path(__file__).resolve().parent.parent
 
 PACKAGES = ("launch", "runtime", "recovery", "snapshot", "checkpoint", "comms", "configs")
-# Each may import itself and those to its right. The parser checks values against the faults and
-# formats that exist, so it stands above them. The rest of configs/ imports nothing.
+# Each may import itself and those after it. The public modules come first. The parser checks values
+# against the faults and formats that exist, so it precedes them. The schema imports nothing.
 IMPORT_ORDER = (
+    *("testing", "adapters", "dcp", "deepspeed", "fleet"),
     *("launch", "runtime", "configs.parser", "recovery", "snapshot", "checkpoint"),
     *("comms.fleet", "comms", "configs"),
 )
@@ -191,7 +192,7 @@ def import_direction(source: Source) -> Complaints:
 
 
 def _position(module: str) -> int:
-    """The module's place in IMPORT_ORDER; the import root's own modules come last."""
+    """The module's place in IMPORT_ORDER; the rest of the import root comes last."""
     found = (n for n, layer in enumerate(IMPORT_ORDER) if f"{module}.".startswith(f"{layer}."))
     return next(found, len(IMPORT_ORDER))
 
@@ -490,6 +491,7 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (import_direction, "launch/x.py", "from comms import errors"),
     (import_direction, "comms/wire.py", "from ftrain.comms.fleet.protocol import messages"),
     (import_direction, "configs/parser/x.py", "from ftrain.runtime.base.patching import catalog"),
+    (import_direction, "runtime/x.py", "from ftrain.fleet import Fleet"),
     (import_direction, "recovery/x.py", "from ftrain.configs.parser.resolve import resolve"),
     (protocol_purity, PROTOCOL, "import time"),
     (protocol_purity, PROTOCOL, "from torch import Tensor"),
@@ -619,6 +621,11 @@ def test_imports_in_the_runtime_go_one_way() -> None:
     assert import_cycle(runtime) == []
     planted = Source("runtime/step/monitor/new.py", "def f():\n    from .. import generation")
     assert "ftrain.runtime.step.monitor" in import_cycle([*runtime, planted])
+
+
+@pytest.mark.parametrize("package", ["launch", "recovery", "comms", "configs"])
+def test_imports_within_a_package_go_one_way(package) -> None:
+    assert import_cycle([one for one in sources() if one.folder == package]) == []
 
 
 def test_only_its_own_package_names_megatron() -> None:

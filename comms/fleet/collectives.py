@@ -75,8 +75,9 @@ def reduce_scatter(
 ) -> FleetHandle:
     """Reduce ``tensor`` over all members, and give each member its flat segment of the result.
 
-    :class:`ftrain.comms.fleet.protocol.ring.ring.Layout` defines the segments. An aborted operation
-    is not retried, because their sizes depend on the number of members.
+    The segments follow the order of ``fleet.members``. They are equally long, except that the first
+    ``tensor.numel() % len(fleet.members)`` have one element more. An aborted operation is not
+    retried, because their sizes depend on the number of members.
 
     Raises:
         UsageError: ``out`` has another dtype, or overlaps ``tensor``.

@@ -245,7 +245,7 @@ def _exchange(fleet: Fleet, message: StateWord) -> dict[int, StateWord]:
 
 
 class Serving:
-    """A snapshot that is offered to whoever joins; closes itself as a context manager."""
+    """State that :func:`serve` offers at ``address``.  As a context manager it closes itself."""
 
     def __init__(self, server: StateServer, copies: tuple[torch.Tensor, ...]) -> None:
         self._server = server
@@ -286,6 +286,7 @@ def serve(
     """Offer the tensors' current values to :func:`fetch` until the result is closed.
 
     Args:
+        access: ``fleet.access``, which holds this peer's credentials and addresses.
         copy: serve a copy, so that training can continue. Otherwise do not modify the tensors.
 
     Raises:
@@ -309,6 +310,10 @@ def fetch(
 
     The most common state of the newest revision is fetched from all servers that have it. The
     result's ``members`` are peer numbers. The tensors are undefined after an error.
+
+    Args:
+        access: ``fleet.access``.
+        addresses: each server's ``Serving.address``.
 
     Raises:
         UsageError: the tensors can't be shared.

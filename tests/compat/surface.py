@@ -3,17 +3,20 @@
 ``releases/COMMIT/surface.json`` is this script's output for that commit::
 
     PYTHONPATH=CHECKOUT_OF_A_RELEASE python tests/compat/surface.py > surface.json
+
+Only what docs/reference/api.md calls public is pinned. The releases up to 0.4.0 also have the
+section "modules", with every internal class and function, and those pins stay.
 """
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import dataclasses
 import importlib
 import inspect
 import io
 import json
+import pkgutil
 import re
 from pathlib import Path
 
@@ -21,7 +24,7 @@ import msgspec
 import yaml
 
 import ftrain
-from ftrain.comms import errors, wire
+from ftrain.comms import wire
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import FaultConfig, FtrainConfig, LaunchConfig
 from ftrain.launch.cli import main
@@ -30,60 +33,29 @@ from ftrain.launch.common.joining import join_request
 from ftrain.recovery.injection.faults import CATALOGUE
 
 ROOT = Path(ftrain.__file__).parent
-PACKAGES = ("launch", "runtime", "recovery", "snapshot", "checkpoint", "comms", "configs")
-# The manual teaches these modules, so their signatures are pinned as well as their names.
-DOCUMENTED = (
-    "testing",
-    "adapters",
-    "runtime.base.attempts:attempt",
-    "runtime.extensions.fast_restart.cache.cached:cached",
-    "runtime.step.monitor.allow_idle",
-    "runtime.state.kept:keep",
-    "runtime.session",
-    "runtime.integrations.attach",
-    "runtime.extensions.pipeline.module",
-    "runtime.extensions.replicas.identity",
-    "runtime.dcp",
-    "runtime.deepspeed",
-    "comms.fleet.shared_state",
-    "comms.fleet.fleet",
-    "comms.fleet.collectives",
-    "comms.fleet.operations:FleetHandle",
-    "comms.store.etcd",
-    "comms.store.etcd.options",
-    "comms.store.base",
-    "comms.store.files",
-    "comms.collectives.quantise",
-    "comms.collectives.work",
-    "comms.collectives.arithmetic",
-    "comms.collectives.ring",
-    "launch.cli",
-    "launch.torchrun_plugin",
+API_PAGE = ROOT.parent / "docs/reference/api.md"
+PUBLIC_MODULES = tuple(
+    f"ftrain{suffix}" for suffix in ("", ".adapters", ".dcp", ".deepspeed", ".fleet", ".testing")
 )
-EXPORTING = ("", ".testing", ".adapters", ".launch.cli", ".runtime.deepspeed")
 CHECKPOINT_COMMANDS = ("list", "show", "verify", "export", "import", "prune", "rollback")
 COMMANDS = ("launch", "status", "inject", "report", "doctor", "verify", "explore", "diagnose")
-COMMANDS += ("init", "selftest", "notify")
+COMMANDS += ("init", "selftest", "notify", "check-site")
 COMMANDS += tuple(f"checkpoints {name}" for name in CHECKPOINT_COMMANDS)
 
 
-def modules():
-    """Every module, with the public classes and functions that it defines."""
-    found = {}
-    paths = [path for name in PACKAGES for path in (ROOT / name).rglob("*.py")]
-    for path in sorted([*paths, ROOT / "testing.py", ROOT / "adapters.py"]):
-        name = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-        kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-        defined = [n.name for n in ast.parse(path.read_text()).body if isinstance(n, kinds)]
-        found[name] = " ".join(n for n in defined if not n.startswith("_"))
-    return found
-
-
 def exports():
-    """What users import from packages, wherever it is defined."""
-    names = [f"ftrain{suffix}" for suffix in EXPORTING]
-    found = {name: importlib.import_module(name).__all__ for name in names}
-    return found | {"ftrain.comms.store.etcd": ["EtcdOptions", "open_etcd"]}
+    """The public names of each public module."""
+    return {name: importlib.import_module(name).__all__ for name in PUBLIC_MODULES}
+
+
+def documented():
+    """Such as ``ftrain.fleet:Fleet`` and ``ftrain.fleet:Fleet.leave``: the API page's headings."""
+    found = []
+    for level, title in re.findall(r"^(#{3,4}) (\S+)$", API_PAGE.read_text(), re.MULTILINE):
+        if level == "###":
+            module, _, title = title.rpartition(".")
+        found.append(f"{module}:{title}")
+    return found
 
 
 def parameters(function):
@@ -98,18 +70,15 @@ def parameters(function):
 
 
 def signatures():
-    found, names, exported = {}, modules(), exports()
-    for module, *only in (entry.split(":") for entry in DOCUMENTED):
-        for name in only or sorted({*names[module].split(), *exported.get(f"ftrain.{module}", ())}):
-            value = getattr(importlib.import_module(f"ftrain.{module}"), name)
-            if not inspect.isclass(value):
-                found[f"{module}:{name}"] = parameters(value)
-                continue
-            for key in vars(value):
-                member = getattr(value, key, None)
-                public = key == "__init__" or not key.startswith("_")
-                if public and (inspect.isroutine(member) or isinstance(member, property)):
-                    found[f"{module}:{name}.{key}"] = parameters(member)
+    """The parameters of each function and method on the API page, and of the constructors there."""
+    found = {}
+    page = API_PAGE.read_text()
+    for name in documented():
+        value = pkgutil.resolve_name(name)
+        if not inspect.isclass(value):
+            found[name] = parameters(value)
+        elif dataclasses.is_dataclass(value) or f"```text\n{value.__name__}(" in page:
+            found[f"{name}.__init__"] = parameters(value.__init__)
     return found
 
 
@@ -200,15 +169,14 @@ def job_with(config):
 def error_types():
     return {
         name: f"{kind.exit_code} " + " ".join(base.__name__ for base in kind.__bases__)
-        for name, kind in vars(errors).items()
-        if inspect.isclass(kind)
+        for name, kind in vars(ftrain).items()
+        if inspect.isclass(kind) and issubclass(kind, ftrain.FtrainError)
     }
 
 
-if __name__ == "__main__":
+def describe():
     choices = sorted(f"{p.parent.name}={p.stem}" for p in ROOT.glob("configs/*/*.yaml"))
-    surface = {
-        "modules": modules(),
+    return {
         "exports": {name: " ".join(names) for name, names in exports().items()},
         "signatures": signatures(),
         "flags": {command: " ".join(flags(command)) for command in COMMANDS},
@@ -221,4 +189,7 @@ if __name__ == "__main__":
         "events": events(),
         "join_request": join_message(),
     }
-    print(json.dumps(surface, indent=1))
+
+
+if __name__ == "__main__":
+    print(json.dumps(describe(), indent=1))

@@ -76,7 +76,7 @@ for module, names in RELEASED:
 @pytest.mark.slow
 def test_every_class_and_function_imports_from_its_released_path(tmp_path, warm_imports):
     """In another process, because importing a rank's modules may install hooks."""
-    released = [entry for one in SURFACES.values() for entry in one["modules"].items()]
+    released = [entry for one in SURFACES.values() for entry in one.get("modules", {}).items()]
     (tmp_path / "job.py").write_text(IMPORT_ALL.replace("RELEASED", repr(released)))
     with warm_imports(*DEEPSPEED), imported(*DEEPSPEED):
         done = python(tmp_path, "job.py")
@@ -124,11 +124,42 @@ def test_packages_export_the_released_names(released):
 def test_documented_calls_take_the_released_arguments(released):
     for name, parameters in released.items():
         old = parameters.split()
-        new = surface.parameters(pkgutil.resolve_name(f"ftrain.{name}")).split()
+        # The releases up to 0.4.0 pinned these names without the package.
+        full_name = name if name.startswith("ftrain") else f"ftrain.{name}"
+        new = surface.parameters(pkgutil.resolve_name(full_name)).split()
         positional = [p.rstrip("=") for p in old if p[0] not in ".*"]
         assert [p.rstrip("=") for p in new[: len(positional)]] == positional, name
         assert all(p in new or f"{p}=" in new for p in old), name
         assert all(p in old or p.endswith("=") or p[0] == "*" for p in new), name
+
+
+def test_the_next_release_pins_the_api_page_and_no_internal_name():
+    pins = json.loads(json.dumps(surface.describe()))
+    exported = {f"{m}:{name}" for m, names in pins["exports"].items() for name in names.split()}
+    exceptions = {f"ftrain:{name}" for name in pins["errors"]}
+    on_the_page = {name for name in surface.documented() if "." not in name.partition(":")[2]}
+    assert exported == on_the_page | exceptions | {"ftrain:__version__"}
+    assert "modules" not in pins
+    assert {name.partition(":")[0] for name in pins["signatures"]} == set(surface.PUBLIC_MODULES)
+    assert pins["signatures"]["ftrain.fleet:Fleet.leave"] == "self timeout_s="
+    assert "ftrain:Session.__init__" in pins["signatures"]
+    # The checks of this file can read such pins.
+    test_documented_calls_take_the_released_arguments(pins["signatures"])
+    test_packages_export_the_released_names(pins["exports"])
+
+
+@pytest.mark.parametrize(
+    ("short", "released"),
+    [
+        ("dcp:FtrainWriter", "runtime.dcp:FtrainWriter"),
+        ("deepspeed:use", "runtime.deepspeed:use"),
+        ("fleet:Fleet", "comms.fleet.fleet:Fleet"),
+        ("fleet:Reduction", "comms.collectives.arithmetic:Reduction"),
+        ("fleet:Quantisation", "comms.collectives.quantise:Quantisation"),
+    ],
+)
+def test_a_short_path_yields_the_released_object(short, released):
+    assert pkgutil.resolve_name(f"ftrain.{short}") is pkgutil.resolve_name(f"ftrain.{released}")
 
 
 @pytest.mark.slow

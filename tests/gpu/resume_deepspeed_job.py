@@ -11,7 +11,7 @@ from resume_probe import GPU, OPTIONS, RANK, STEPS, WITH_FTRAIN, Probe, batch_of
 from torch import nn
 
 import ftrain
-import ftrain.runtime.deepspeed
+import ftrain.deepspeed
 
 BF16 = {"bf16": {"enabled": True}}
 FP16 = {"fp16": {"enabled": True, "initial_scale_power": 8, "hysteresis": 1}}
@@ -63,7 +63,7 @@ def train(case):
     torch.cuda.manual_seed(RANK)
     stage, precision = CASES[case.removesuffix("_skipping")]
     if WITH_FTRAIN and case == "engine":
-        ftrain.runtime.deepspeed.use()
+        ftrain.deepspeed.use()
     engine, session = engine_of(stage, precision), None
     if not WITH_FTRAIN:
         steps = plain_steps(

@@ -48,7 +48,7 @@ _log = logging.getLogger("ftrain.deepspeed")
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What :func:`ftrain.runtime.deepspeed.use` was called with."""
+    """What :func:`ftrain.deepspeed.use` was called with."""
 
     lazy: bool = True
     bytes_per_s: float = 0.0  # 0: no limit

@@ -53,7 +53,7 @@ def read_torch_file(path: Path, map_location: Any = None) -> Any:
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise CorruptionError(
             f"{path} can't be read as tensors and plain values ({first}): it is damaged, or holds "
-            "objects of other kinds, which a script without ftrain.runtime.deepspeed.use() loads"
+            "objects of other kinds, which a script without ftrain.deepspeed.use() loads"
         ) from None
 
 

@@ -55,7 +55,7 @@ def require_supported(engine: Any, world_size: int) -> None:
     if found := list(dict.fromkeys(_unsupported(engine, world_size))):
         raise SessionError(
             f"Session does not support DeepSpeed with {', '.join(found)}: train without that, or "
-            "without a Session and with ftrain.runtime.deepspeed.use() and engine.save_checkpoint"
+            "without a Session and with ftrain.deepspeed.use() and engine.save_checkpoint"
         )
     methods = getattr(engine._config, "compression_config", {}).values()
     if any(one.get("shared_parameters", {}).get("enabled") for one in methods):

@@ -462,7 +462,7 @@ def restore(
     if "state" not in small:
         raise StateError(
             "this checkpoint was saved through torch's DCP, not by a Session: load it with "
-            "ftrain.runtime.dcp.FtrainReader, or use another run directory"
+            "ftrain.dcp.FtrainReader, or use another run directory"
         )
     if not state.owner.admits(small, restoration.progress.barrier, restoration.read):
         return {NOT_ADMITTED: True}

@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from ftrain.runtime.dcp import FtrainReader, FtrainWriter
+from ftrain.dcp import FtrainReader, FtrainWriter
 
 ROWS = 12
 

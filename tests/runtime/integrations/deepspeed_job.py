@@ -94,9 +94,9 @@ def main() -> None:
 
     torch.set_num_threads(1)
     if arguments.engine == "ftrain":
-        import ftrain.runtime.deepspeed
+        import ftrain.deepspeed
 
-        ftrain.runtime.deepspeed.use(bytes_per_s=arguments.bytes_per_s)
+        ftrain.deepspeed.use(bytes_per_s=arguments.bytes_per_s)
     else:
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
     deepspeed.init_distributed("gloo", verbose=False)

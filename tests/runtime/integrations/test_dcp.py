@@ -23,8 +23,8 @@ from torch.multiprocessing import start_processes
 from torch.multiprocessing.spawn import ProcessException
 
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.dcp import FtrainReader, FtrainWriter
 from ftrain.launch.cli import main
-from ftrain.runtime.dcp import FtrainReader, FtrainWriter
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -258,7 +258,7 @@ NO_UNPICKLING = """
 import sys, warnings
 warnings.simplefilter("ignore")
 import torch, torch.distributed.checkpoint as dcp
-from ftrain.runtime.dcp import FtrainReader
+from ftrain.dcp import FtrainReader
 state = {"w": torch.zeros(700, 3), "n": 0, "d": {"x": [0.0]}}
 seen = []
 sys.addaudithook(lambda event, args: seen.append(args) if event == "pickle.find_class" else None)

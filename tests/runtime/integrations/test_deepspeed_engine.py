@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from ftrain.comms.errors import RestoreError, UsageError
-from ftrain.runtime.deepspeed import complete_tags, verify
+from ftrain.deepspeed import complete_tags, verify
 from ftrain.runtime.integrations.deepspeed.engine import DurableEngine, Options
 from ftrain.runtime.integrations.deepspeed.peers import Peers
 
