@@ -1,4 +1,19 @@
-"""What all of the runtime shares: configuration, patches, and facts about the process."""
+"""The runtime's lowest layer: patches, process groups, and facts about the rank's process.
+
+The runtime can't import the launcher, and reaches it through ``rank_process.py``.  Only
+``process_group.py`` detects torch.distributed's backends.
+
+- ``rank_process.py``: the link to the launcher, and whether the process has a Session.
+- ``attempts.py``: which attempt the script is in, and why it was restarted.
+- ``failures.py``: finds the error behind a script's failure, even if a wrapper has replaced it.
+- ``stop_signals.py``: makes the exit code 75 if a script ends its own loop after a stop signal.
+- ``notices.py``: warnings that may come before a Session exists.
+- ``process_group.py``: backends, agreement between ranks, and recognizing a peer's failure.
+- ``collective_kernels.py``: intercepts collectives with kernels on torch's ``c10d`` operators.
+- ``nccl_retries.py``: NCCL's retry time, which ``recovery/protocol/timeouts.py`` adds to timeouts.
+- ``framework_packages.py``: finds the frameworks whose support is a package of its own.
+- ``patching/``: the registry of all that ftrain changes in the process.
+"""
 
 from ftrain._compat import moved_names
 

@@ -1,4 +1,41 @@
-"""The data position: samplers, loaders and streams that resume at the exact sample."""
+"""The data position: samplers, loaders and streams that resume at the exact sample.
+
+Read ``position.py`` first.  A run records how each epoch began, and a resumed run replays the epoch
+up to the last consumed batch.  After a change in the number of ranks, ``resize.py`` first rewrites
+each rank's saved position.
+
+Resuming:
+
+- ``position.py``: ``DataPosition``, and its kinds for iterators, loaders and stateful objects.
+- ``wrapped.py``: the position inside a framework's own iterator.
+- ``parts.py``: finds the loaders, samplers and datasets that make up the data, and their state.
+- ``sampling.py``: which samples of an epoch this rank draws from one of torch's samplers.
+- ``replay.py``: records an iterator over a sampler or stream, so that a restart can rebuild it.
+- ``kept_attributes.py``: replays changes to the kept attributes of a dataset or sampler.
+- ``skips.py``: the steps that a run leaves out.
+- ``turns.py``: shards an epoch over replica groups that don't all draw a batch in every step.
+- ``libraries/``: streaming libraries that need code of their own.
+
+DataLoader workers:
+
+- ``workers.py``: makes the worker processes reproducible.
+- ``worker_signals.py``: keeps them alive when a scheduler signals every process of the job.
+
+Resizing:
+
+- ``resize.py``: compares the new ranks' data with the old ranks' saved states.
+- ``shard_split.py``: finds out how the script has split a map-style dataset by rank.
+- ``remainder.py``: continues the epoch over such a dataset, without the samples already used.
+- ``stream_turns.py``: tests whether the ranks of a stream or sampler take turns in one order.
+- ``shuffle_order.py``: keeps the order of a framework's shuffled epoch.
+- ``wrap_around.py``: reads an epoch from its middle to its end, and then its beginning.
+
+Telling the user:
+
+- ``dataset_summary.py``: a cheap summary of the datasets, which shows that they have changed.
+- ``dataset_watch.py``: reports changed data at a resume, or starts the data again.
+- ``notices.py``, ``repeats.py``: warnings about slow or inexact resumes, and repeated samples.
+"""
 
 from ftrain._compat import moved_names
 

@@ -1,5 +1,9 @@
 """Continues a run's limits and schedules on another number of ranks.
 
-``ratios.py`` decides whether a number follows the ranks, ``history.py`` moves the run's limits, and
-``stretching.py`` moves a scheduler to the same share of its new length.
+This applies to any restore at another size, whether or not the job is elastic.
+``runtime/state/data/resize.py`` does the same for the data position.
+
+- ``ratios.py``: decides whether a number follows the world size, or the user has edited it.
+- ``history.py``: remembers the run's sizes, and moves its limits.
+- ``stretching.py``: moves a scheduler to the same share of its new length.
 """
