@@ -1,8 +1,32 @@
-"""Durable copies in an object store (level L4): the layout of the directory, under a URI.
+"""Copies of checkpoints in an object store, with the checkpoint directory's layout under a URI.
 
-pyarrow is imported only when a place is opened.  It has threads of its own, so a process that forks
-must not have it, and it may hang, so nobody whose answer is waited for should: a run has a process,
-worker.py, do it, and a command ends at Ctrl-C whatever it waits for (launch/cli/checkpoints.py).
+A child of each agent uploads a part of a checkpoint (``launch/agent/uploader.py``), and the
+coordinator writes the manifest (``launch/coordinator/upload_dispatch.py``).
+
+pyarrow is imported only when a store is opened. It has threads of its own, so a process that forks
+must not import it. It may also hang, so a run leaves it to a separate process, and a command ends
+at Ctrl-C whatever it waits for (``launch/cli/checkpoints.py``).
+
+The process:
+
+- ``worker.py``: the process that uses the store, one request at a time.
+- ``client.py``: its parent's side, which never blocks.
+- ``protocol/``: their messages and limits.
+
+Checkpoints:
+
+- ``store.py``: publishes, lists and deletes checkpoints in the store.
+- ``upload.py``: compresses and uploads one rank's file.
+- ``fetch.py``: downloads a checkpoint into the checkpoint directory.
+
+Objects:
+
+- ``place.py``: the operations on objects under one URI, with retries.
+- ``filesystems.py``: opens pyarrow's file system for a URI.
+- ``pieces.py``: stores a large file as several objects.
+- ``reading.py``: reads an object as a random-access file.
+- ``trouble.py``: translates the store's failures into typed errors, and retries requests.
+- ``credentials.py``: the advice for credentials that S3 refuses.
 """
 
 from __future__ import annotations

@@ -1,1 +1,11 @@
-"""Small files."""
+"""File utilities that all of ftrain's processes share.
+
+Event loops leave file I/O to the threads of ``background.py``, because a shared file system may
+stall for longer than a lease. Checkpoint files have their own code, in ``checkpoint/storage/``.
+
+- ``atomic_file.py``: replaces a small file so that no reader sees it half written.
+- ``background.py``: runs file I/O in threads.
+- ``handoff.py``: files that save time for restarts, spares and replacement nodes.
+- ``paths.py``: refuses text that is not meant as a local path, such as a URI.
+- ``disk_faults.py``: makes a job's disk slow, full or failing, for ``recovery/injection/``.
+"""

@@ -1,1 +1,42 @@
-"""The ``ftrain launch`` process: starts, watches and restarts coordinators and agents."""
+"""The ``ftrain launch`` process, which starts, watches and restarts coordinators and agents.
+
+Read ``start.py`` first, then ``job.py``. The supervisor owns the terminal, the signals and the exit
+code, and makes no decisions about training. Each host has one, and node 0's also runs the
+coordinator. With ``store=etcd`` every host runs a coordinator, and they elect a leader
+(``launch/coordinator/election.py``). Each replica group is a complete job, and ``fleet.py`` starts
+the groups and a fleet coordinator with the same process supervision that a job uses.
+
+Starting:
+
+- ``start.py``: validates the request, opens the run directory and starts the supervisor.
+- ``options.py``: parses the command line.
+- ``torchrun_options.py``: translates torchrun's options and variables to configuration keys.
+- ``cores.py``: warns of a launch that has fewer cores than ranks.
+- ``scratch.py``: prepares test launches that leave the user's real run alone.
+
+Supervising:
+
+- ``job.py``: runs a job's coordinator and this host's agents, and prints their events.
+- ``fleet.py``: runs the replica groups and their coordinator.
+- ``fleet_network.py``: opens a fleet's shared port, and warns about what is exposed.
+- ``processes.py``: starts processes, checks their heartbeats, restarts them and cleans up.
+- ``subreaper.py``: ensures that all of the supervisor's descendants belong to the job.
+- ``metrics.py``: holds the metrics port, and keeps the exporter running.
+- ``notifying.py``: starts the notification sender, and decides which host reports the end.
+- ``host_status.py``: keeps rewriting this host's status file, for ``ftrain status``.
+- ``waits.py``: shows what the job and this host wait for.
+
+Several hosts:
+
+- ``rendezvous.py``: finds this host's node rank and the run id.
+- ``etcd_rendezvous.py``: does the same with ``store=etcd``.
+- ``secret_file.py``: shares the job secret through the run directory.
+- ``transfer_help.py``: does this host's part of a download or upload that another host leads.
+- ``scheduler_job.py``: makes a host that starts after the run's end exit with the recorded code.
+
+Commands under ``--attach``, whose own side is in ``launch/command/``:
+
+- ``programs.py``: decides whether the command line names the ranks' program or a command.
+- ``command.py``: runs the command once, beside the job.
+- ``found_job.py``: turns the job that the command was about to start into a launch.
+"""

@@ -1,1 +1,5 @@
-"""What the process that uses an object store is told, and what it answers."""
+"""The messages and limits of the process that uses an object store.
+
+- ``messages.py``: the requests to ``checkpoint/remote/worker.py``, and its answers.
+- ``limits.py``: its timeouts, rate limit and number of threads.
+"""

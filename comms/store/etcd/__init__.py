@@ -1,7 +1,15 @@
 """The coordinator's store in etcd, version 3.4 or newer.
 
-grpc has threads of its own as soon as it is used, so importing this imports none of it, and a
-process that forks ranks must not open such a store.
+grpc starts threads as soon as it is used. So only :func:`open_etcd` imports it, and a process that
+forks ranks must not open such a store.
+
+- ``options.py``: etcd's endpoints and credentials.
+- ``store.py``: implements the interface of ``comms/store/base.py``.
+- ``term.py``: one coordinator's leadership, under a lease.
+- ``watch.py``: watches for a change of leader.
+- ``client.py``: a small etcd client, with several endpoints, deadlines, TLS and authentication.
+- ``messages.py``: etcd's messages, from ``etcd.protoset`` (``kv.proto`` and ``rpc.proto``).
+- ``trouble.py``: translates grpc and etcd errors into messages with advice.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""The folder that a command gets in its PYTHONPATH."""
+"""The folder that ``ftrain launch --attach`` puts into a command's PYTHONPATH.
+
+- ``sitecustomize.py``: Python runs it at start-up, and it installs ``launch/command/hooks.py``.
+"""
