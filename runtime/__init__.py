@@ -20,7 +20,7 @@ Modules:
 Layers, from the top down:
 
 - ``integrations/``: trainers, other frameworks, and other checkpoint formats.
-- ``extensions/``: one folder for each feature that the lower layers never name.
+- ``extensions/``: one folder for each feature.  The lower layers import none of them.
 - ``step/``: the step lifecycle, generations, saving, restoring and rolling back.
 - ``state/``: what is saved and how it is sharded; the data position.
 - ``base/``: patches, process groups, and the link to the launcher.

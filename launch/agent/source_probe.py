@@ -1,7 +1,8 @@
 """Checks that a node reaches the snapshot managers that its restore needs.
 
 The transfer itself can't tell: a cut link may also hold the ranks in ``init_process_group``, before
-they ask for anything.  The coordinator decides what follows (``membership/protocol/cuts.py``).
+they ask for anything.  The coordinator decides what follows
+(``recovery/protocol/membership/cuts.py``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The features that the runtime's lower layers never name, each in a folder of its own.
+"""The features that the runtime's lower layers do not import, each in a folder of its own.
 
 An extension registers an observer (``runtime/step/observers/base.py``), and ``standard.py`` imports
 it for the Session.  Where one does more than observe, a lower layer defines an interface:
