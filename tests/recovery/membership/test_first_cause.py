@@ -84,7 +84,7 @@ def test_only_a_peers_error_is_kept_off_the_terminal(printed, hidden):
 
 @pytest.mark.parametrize(("name", "hidden"), [("timeout", True), ("fault", False)])
 def test_the_stacks_of_a_rank_that_nccl2_ends_for_a_peer_are_kept_off_the_terminal(name, hidden):
-    log = (Path(__file__).with_name("nccl_logs") / f"{name}-2.16.log").read_bytes()
+    log = (Path(__file__).parents[2] / "comms/nccl_logs" / f"{name}-2.16.log").read_bytes()
     reason = log.partition(b"Fatal Python error")[0]
     stacks = b"Fatal Python error: Aborted\n\nThread 0x1 (most recent call first):\n"
     for chunks in ([reason + stacks], (reason + stacks).splitlines(keepends=True)):
