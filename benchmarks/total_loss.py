@@ -44,7 +44,7 @@ from loss_model import Failure, Job, adaptive_loss_s, best_fixed_loss_s, random_
 
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.formatting import age_text
-from ftrain.launch.coordinator.failure_rate import HISTORY_FILE
+from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE
 from ftrain.launch.reporting.schedule import schedule_text
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.protocol.failure_history import FailureHistory

@@ -13,27 +13,29 @@ _NEW_PARENTS = {
         "directory files lazy_files listing lock publisher read_errors retention striping sweep "
         "versions"
     ),
-    ("comms", "comms.files"): (
-        "atomic_file background disk_faults handoff paths"
-    ),
+    ("comms", "comms.files"): ("atomic_file background disk_faults handoff paths"),
     ("comms", "comms.host"): (
         "file_size_limit host_memory kernel_files numa process process_handle source_files syscalls"
     ),
-    ("comms", "comms.monitoring"): (
-        "events fingerprints rank_tables telemetry"
-    ),
-    ("comms", "comms.transport"): (
-        "addresses bulk channel channel_blocking links local"
-    ),
+    ("comms", "comms.monitoring"): ("events fingerprints rank_tables telemetry"),
+    ("comms", "comms.transport"): ("addresses bulk channel channel_blocking links local"),
     ("comms.protocol", "comms.fleet.protocol"): "place",
     ("comms.protocol", "comms.fleet.protocol.ring"): "chunk_frames piece_frames ring ring_barrier",
-    ("comms.protocol", "recovery.protocol.membership"): "directives effects node roster transitions",
+    (
+        "comms.protocol",
+        "recovery.protocol.membership",
+    ): "directives effects node roster transitions",
     ("launch", "launch.agent"): "output reaper",
     ("launch", "launch.cli"): "doctor inject prune reproducibility transfer",
     ("launch", "launch.common"): (
         "console fleet_job fleet_store joining remote_copies run_directory script"
     ),
-    ("launch", "launch.coordinator"): "progress",
+    ("launch", "launch.coordinator.features"): "progress",
+    ("launch.coordinator", "launch.coordinator.features"): (
+        "checkpoint_interval diagnosis failure_rate first_cause grace hardware lapses "
+        "own_checkpoints parity_coverage progress protection_costs rates repair rewinds stalls "
+        "time_limit waits"
+    ),
     ("launch", "launch.supervisor"): "options",
     ("launch", "configs.parser"): "resolve",
     ("runtime", "runtime.base"): (
@@ -141,14 +143,14 @@ MOVED: dict[str, tuple[str, ...]] = {
         "_compat.last_version",
     ),
     "comms.protocol.seats": ("recovery.protocol.membership.node_ranks",),
-    "launch.advice": ("launch.coordinator.checkpoint_interval",),
+    "launch.advice": ("launch.coordinator.features.checkpoint_interval",),
     "launch.agent": ("launch.agent.node_agent",),
     "launch.checkpoints": ("launch.cli.checkpoints",),
     "launch.children": ("launch.common.children",),
     "launch.contract": ("launch.agent.rank_environment",),
     "launch.coordinator": ("launch.coordinator.job_coordinator",),
     "launch.durable_side": ("launch.coordinator.checkpoints",),
-    "launch.exposure": ("launch.coordinator.parity_coverage",),
+    "launch.exposure": ("launch.coordinator.features.parity_coverage",),
     "launch.fleet_coordinator": ("launch.coordinator.fleet_coordinator",),
     "launch.fleet_front": ("launch.supervisor.fleet",),
     "launch.front": ("launch.supervisor.job",),

@@ -89,28 +89,30 @@ from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
-from ftrain.launch.coordinator.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
-from ftrain.launch.coordinator.diagnosis import AgentMessage, JobDiagnosis
-from ftrain.launch.coordinator.failure_rate import JobFailureRate
-from ftrain.launch.coordinator.first_cause import FirstCause
-from ftrain.launch.coordinator.grace import GraceCheck
-from ftrain.launch.coordinator.hardware import JobHardware
+from ftrain.launch.coordinator.features.checkpoint_interval import History, JobInterval, advise
+from ftrain.launch.coordinator.features.diagnosis import AgentMessage, JobDiagnosis
+from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
+from ftrain.launch.coordinator.features.first_cause import FirstCause
+from ftrain.launch.coordinator.features.grace import GraceCheck
+from ftrain.launch.coordinator.features.hardware import JobHardware
+from ftrain.launch.coordinator.features.lapses import JobLapses
+from ftrain.launch.coordinator.features.own_checkpoints import choose_checkpoint, first_start_notice
+from ftrain.launch.coordinator.features.parity_coverage import ParityCoverage
+from ftrain.launch.coordinator.features.progress import LastStep, Progress
+from ftrain.launch.coordinator.features.protection_costs import ProtectionCosts
+from ftrain.launch.coordinator.features.rates import JobRates
+from ftrain.launch.coordinator.features.repair import ReplicaRepair
+from ftrain.launch.coordinator.features.rewinds import RewindCheckpoints, is_known
+from ftrain.launch.coordinator.features.stalls import report_stalls
+from ftrain.launch.coordinator.features.time_limit import CAUSE, TimeLimit
+from ftrain.launch.coordinator.features.waits import JobWaits
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
-from ftrain.launch.coordinator.lapses import JobLapses
 from ftrain.launch.coordinator.last_line import last_line
 from ftrain.launch.coordinator.nodes import HostNames, NodeChanges
 from ftrain.launch.coordinator.notifier import Notifier
-from ftrain.launch.coordinator.own_checkpoints import choose_checkpoint, first_start_notice
 from ftrain.launch.coordinator.ownership import JobOwnership
-from ftrain.launch.coordinator.parity_coverage import ParityCoverage
-from ftrain.launch.coordinator.progress import LastStep, Progress
-from ftrain.launch.coordinator.protection_costs import ProtectionCosts
-from ftrain.launch.coordinator.rates import JobRates
-from ftrain.launch.coordinator.repair import ReplicaRepair
-from ftrain.launch.coordinator.rewinds import RewindCheckpoints, is_known
-from ftrain.launch.coordinator.stalls import report_stalls
 from ftrain.launch.coordinator.state import HardStore, RecoveryStore, StepDownStore, begin_with
 from ftrain.launch.coordinator.steering import (
     drain_ticks,
@@ -119,9 +121,7 @@ from ftrain.launch.coordinator.steering import (
     usable_step_down,
 )
 from ftrain.launch.coordinator.store_requests import StoreRequests
-from ftrain.launch.coordinator.time_limit import CAUSE, TimeLimit
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
-from ftrain.launch.coordinator.waits import JobWaits
 from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.launch.reporting.incidents import (
     FailedStarts,

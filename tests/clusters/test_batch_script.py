@@ -12,7 +12,7 @@ from cluster_run import RECIPES
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common import events
-from ftrain.launch.coordinator.time_limit import CAUSE
+from ftrain.launch.coordinator.features.time_limit import CAUSE
 
 TOOLS = {
     "scontrol": "[[ $1 = show ]] && echo 127.0.0.1 || echo $* >> calls",

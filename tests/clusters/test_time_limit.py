@@ -14,7 +14,7 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.events import CopiedEvent, WrittenData, WrittenEvent
 from ftrain.launch.common.slurm import Allocation, requeue_note
-from ftrain.launch.coordinator.time_limit import TimeLimit
+from ftrain.launch.coordinator.features.time_limit import TimeLimit
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.membership.transitions import Phase

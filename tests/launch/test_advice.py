@@ -8,7 +8,7 @@ from typing import Any
 from ftrain.comms.protocol.messages import NodeReport, NodeState, ProtectionCost, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.events import WrittenData, parse_event
-from ftrain.launch.coordinator.checkpoint_interval import History, JobInterval, advise
+from ftrain.launch.coordinator.features.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.exporter.collector import _protection_samples
 from ftrain.launch.reporting.status import protection_status
 from ftrain.launch.reporting.summary import RunSummary

@@ -21,8 +21,8 @@ from ftrain.launch.agent import hardware
 from ftrain.launch.agent.hardware import HardwareMonitor, Source
 from ftrain.launch.common.events import event_fields, parse_event
 from ftrain.launch.common.hardware import read_ports
-from ftrain.launch.coordinator.diagnosis import JobDiagnosis
-from ftrain.launch.coordinator.hardware import JobHardware
+from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
+from ftrain.launch.coordinator.features.hardware import JobHardware
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary, report_lines
 from ftrain.launch.selftest import rdma
 from ftrain.launch.selftest.hardware import describe_gpus, describe_ports

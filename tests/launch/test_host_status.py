@@ -19,7 +19,7 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.run_directory import RunRecord
 from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
-from ftrain.launch.coordinator.progress import Rate
+from ftrain.launch.coordinator.features.progress import Rate
 from ftrain.launch.exporter.collector import JobSource
 from ftrain.launch.reporting.hosts import (
     HostEnd,

@@ -17,7 +17,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.common.events import MemoryData, parse_event
-from ftrain.launch.coordinator.lapses import JobLapses
+from ftrain.launch.coordinator.features.lapses import JobLapses
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol import lapses
 from ftrain.recovery.protocol.membership.transitions import Phase

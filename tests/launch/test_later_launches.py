@@ -17,8 +17,8 @@ from ftrain.comms.protocol.messages import (
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.console import progress_text
 from ftrain.launch.common.events import FormationEvent, RunningEvent
+from ftrain.launch.coordinator.features.progress import Progress
 from ftrain.launch.coordinator.last_line import last_line
-from ftrain.launch.coordinator.progress import Progress
 from ftrain.launch.reporting.incidents import ResumeRecord
 from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.risk import ProtectionStatus, Risk

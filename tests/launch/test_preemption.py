@@ -10,7 +10,7 @@ from launching import launched, wait_for
 
 from ftrain.comms.files.disk_faults import DiskFault, disk_fault
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
-from ftrain.launch.coordinator.grace import GraceCheck
+from ftrain.launch.coordinator.features.grace import GraceCheck
 
 TRAINS = """
 import os, time, torch, ftrain

@@ -21,7 +21,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
 from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.common import events
-from ftrain.launch.coordinator.protection_costs import ProtectionCosts
+from ftrain.launch.coordinator.features.protection_costs import ProtectionCosts
 from ftrain.launch.reporting.schedule import ScheduleRules, schedule_of
 from ftrain.launch.reporting.status import NodeStatus, RankStatus, protection_status
 from ftrain.launch.reporting.summary import RunSummary

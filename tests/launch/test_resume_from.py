@@ -11,7 +11,7 @@ from ftrain.configs.parser.resolve import resolve, to_overrides, to_yaml
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common import own_checkpoints
 from ftrain.launch.common.own_checkpoints import find_matches, require_same_files, resume_arguments
-from ftrain.launch.coordinator.own_checkpoints import choose_checkpoint
+from ftrain.launch.coordinator.features.own_checkpoints import choose_checkpoint
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.worker.import_checks import ImportEffects, watch_arguments
 from ftrain.recovery.protocol.membership.script_progress import ScriptProgress

@@ -13,7 +13,7 @@ from ftrain.comms.protocol.messages import RankFailure
 from ftrain.launch.agent import output, peer_errors
 from ftrain.launch.agent.output import OutputPump
 from ftrain.launch.agent.peer_errors import PeerErrorFilter
-from ftrain.launch.coordinator.first_cause import FirstCause
+from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.recovery.protocol.membership.roster import Trouble
 
 GLOO = "RuntimeError: [gloo/transport/tcp/pair.cc:598] Connection closed by peer"

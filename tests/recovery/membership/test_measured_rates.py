@@ -14,7 +14,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.common.events import parse_event
-from ftrain.launch.coordinator.rates import JobRates
+from ftrain.launch.coordinator.features.rates import JobRates
 from ftrain.recovery.protocol.rates import planner_rates
 
 GB = 10**9

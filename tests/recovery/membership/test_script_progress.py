@@ -7,7 +7,7 @@ import pytest
 from coordinated_job import RUNNING, STARTING, STOPPED, Job
 
 from ftrain.comms.protocol.messages import OwnCheckpoint, Phases, RankFailure, ScriptStart
-from ftrain.launch.coordinator.progress import LastStep
+from ftrain.launch.coordinator.features.progress import LastStep
 from ftrain.launch.reporting.incidents import IncidentRecord
 from ftrain.recovery.protocol.membership.effects import Form
 

@@ -21,7 +21,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, ProbeEvent, SlowdownEvent
 from ftrain.launch.common.telemetry_log import TelemetryLog, verdict_event
-from ftrain.launch.coordinator.repair import ReplicaRepair
+from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import hardware_text, script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait

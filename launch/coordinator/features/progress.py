@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ftrain.comms.protocol.messages import LastStepAge, NodeReport, Notice
-from ftrain.launch.coordinator.parity_coverage import protected_everywhere
+from ftrain.launch.coordinator.features.parity_coverage import protected_everywhere
 from ftrain.launch.reporting.incidents import IncidentRecord
 from ftrain.launch.reporting.summary import Account
 

@@ -23,7 +23,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import RemoteCopies
-from ftrain.launch.coordinator.checkpoint_interval import interval_of
+from ftrain.launch.coordinator.features.checkpoint_interval import interval_of
 from ftrain.launch.reporting.lapses import lapse_text
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatch, next_repair
