@@ -12,7 +12,10 @@ ATTRIBUTES: dict[str, dict[str, str]] = {
     # recovery/protocol/membership/
     "Membership": {},
     # launch/coordinator/
-    "Coordinator": {},
+    "FirstCause": {"hear": "on_report", "follow": "on_phase"},
+    "JobLapses": {"hear": "on_report"},
+    "JobWaits": {"update": "on_phase"},
+    "ProtectionCosts": {"hear": "on_report"},
     # runtime/step/
     "StepLifecycle": {},
 }

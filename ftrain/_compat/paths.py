@@ -149,6 +149,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.children": ("launch.common.children",),
     "launch.contract": ("launch.agent.rank_environment",),
     "launch.coordinator": ("launch.coordinator.job_coordinator",),
+    "launch.coordinator.nodes": ("launch.coordinator.features.node_changes",),
     "launch.durable_side": ("launch.coordinator.checkpoints",),
     "launch.exposure": ("launch.coordinator.features.parity_coverage",),
     "launch.fleet_coordinator": ("launch.coordinator.fleet_coordinator",),

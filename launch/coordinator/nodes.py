@@ -1,27 +1,19 @@
-"""Reports on the job's nodes: their hosts, which are lost, and the spares that are left."""
+"""Knows the host of each node, and adds its name to the coordinator's messages."""
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
-import msgspec
-
+from ftrain._compat import moved_names
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodeReport, Notice
-from ftrain.launch.common.events import NodesData, SparesData
-from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.host_names import host_name, spans_hosts, with_hosts
 from ftrain.launch.common.joining import is_spread
 from ftrain.launch.reporting.summary import LaunchSummary
-from ftrain.recovery.protocol.membership.membership import Membership
-from ftrain.recovery.protocol.membership.roster import RAISED_KINDS, name_nodes, name_some
-from ftrain.recovery.protocol.membership.transitions import Phase
+from ftrain.recovery.protocol.membership.roster import RAISED_KINDS
 
-_POLL_S = 0.5
 _QUOTED_MAX = 64
 
 
@@ -71,60 +63,4 @@ class HostNames:
         return with_hosts(cause, hosts, quoted=self._quoted)
 
 
-class NodeChanges:
-    """Logs the nodes' hosts and losses, and announces changes of the spares."""
-
-    def __init__(
-        self,
-        job: JobSpec,
-        machine: Membership,
-        names: HostNames,
-        summary: LaunchSummary,
-        announce: Callable[[Notice], None],
-    ) -> None:
-        self._job, self._machine, self._names = job, machine, names
-        self._summary, self._announce = summary, announce
-        # A new coordinator of a running job gives each node one lease to report.
-        self._took_over = machine.hard.formation is not None
-        self._heard_s = time.monotonic() + self._took_over * job.config.detection.node_lease_s
-
-    async def run(self) -> None:
-        """Report until cancelled."""
-        while self._machine.phase is not Phase.FINISHED:
-            self.look(time.monotonic())
-            await asyncio.sleep(_POLL_S)
-
-    def look(self, now_s: float) -> None:
-        """Report what has changed."""
-        machine, logged, known = self._machine, self._summary, self._names.hosts
-        hosts = tuple(sorted(known.items() - logged.hosts.items()))
-        heard = {report.node for report in machine.reports}
-        if self._took_over and now_s >= self._heard_s:
-            heard.update(known)
-        lost = tuple(node for node in sorted(heard | {*logged.lost_nodes}) if machine.absence(node))
-        if hosts or lost != logged.lost_nodes:
-            self._announce(Notice("nodes", "", msgspec.to_builtins(NodesData(hosts, lost))))
-        if self._job.spares and machine.phase is Phase.RUNNING and now_s >= self._heard_s:
-            self._look_at_spares(lost)
-
-    def _look_at_spares(self, absent: tuple[int, ...]) -> None:
-        machine, last = self._machine, self._summary.spares
-        spares, before = tuple(machine.spares), last.data.nodes if last else ()
-        if last and spares == before:
-            return
-        lost = tuple(node for node in before if node in absent)
-        parts = [f"spare node {node} {self._loss(node)}" for node in lost]
-        parts = [name_some(parts, "; ")] if lost else []
-        if not spares and (before or self._took_over):
-            then = "shrink the job" if self._job.elastic else "pause the job until it is replaced"
-            parts.append(f"no spare is left, so the next lost node may {then}")
-        elif lost:
-            parts.append(f"{count_text(len(spares), 'spare')} left")
-        elif last and last.text and not before:
-            parts.append(f"the job has a spare again: {name_nodes(spares)}")
-        data = msgspec.to_builtins(SparesData(spares, lost))
-        self._announce(Notice("spares", "; ".join(parts), data))
-
-    def _loss(self, node: int) -> str:
-        why = self._machine.absence(node)
-        return why if why.startswith("was lost") else "was lost: it did not report again"
+__getattr__ = moved_names(__name__)

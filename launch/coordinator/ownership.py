@@ -31,6 +31,8 @@ class JobOwnership:
         self._run = run = Claim(Path(job.run_dir), launch)
         self.run_dir = run.path  # for every write
         folder = Path(job.config.checkpoint.dir or f"{job.run_dir}/checkpoints")
+        # This stays as configured, while `store` may move to a rescue directory.
+        self.checkpoint_dir = folder
         self._claim = Claim(folder, launch) if job.config.checkpoint.enabled else None
         self.store = DurableStore(folder, claim=self._claim)
         self._group = job.config.fleet.group if job.config.fleet.directory else None

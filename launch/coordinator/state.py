@@ -9,16 +9,21 @@ known about checkpoints matters to later launches, so ``recovery.json`` is synce
 A full disk does not end training: the state stays in memory and is stored later.  Until then the
 agents' reports and the fences of the checkpoints keep generations unique, because a coordinator
 always starts above both.  The agents' reports also repeat their newest withdrawn snapshots.
+
+No decision reads the event log, which drops old events.  ``observations.json`` has what decisions
+need of the events.  Like the membership state, it only has to survive the process.
 """
 
 from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Collection
+import time
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -27,14 +32,20 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.files.disk_faults import before_write
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
+from ftrain.launch.common.events import EVENT_TYPES, parse_event
+from ftrain.launch.coordinator.observations import OBSERVED_EVENTS, Observations
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.records import MembershipHard, StepDown
 from ftrain.recovery.protocol.membership.replay import Rewind
 
 _DIGITS = 20
+_OBSERVED_KINDS = frozenset(kind for kind, one in EVENT_TYPES.items() if one in OBSERVED_EVENTS)
+# Every round of parity takes another time, and a smaller change than this is not worth a write.
+_PARITY_CHANGE_S = 1.0
 
 
 class HardStore:
@@ -203,6 +214,57 @@ class StepDownStore:
             else:
                 replace_file(self._path, msgspec.json.encode(step_down))
             self.stored = step_down
+
+
+class ObservationStore:
+    """``observations.json`` in ``directory``, which ``files`` writes in the background.
+
+    ``logged`` is what the event log says about this launch.  It stands in for a file that is
+    missing, as in a run of an earlier release, or damaged.
+    """
+
+    def __init__(self, directory: Path, logged: Observations, files: FileQueue) -> None:
+        self._path = directory / "observations.json"
+        self._files = files
+        self._queued = False
+        self._stored = Observations(logged.launch)
+        with suppress(OSError, *BAD_INPUT):
+            self._stored = msgspec.json.decode(self._path.read_bytes(), type=Observations)
+        self.current = self._stored.completed_by(logged)
+        self.retry()
+
+    def hear(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Take an event that is being logged.  Only the event loop logs the observed kinds."""
+        if kind in _OBSERVED_KINDS:
+            line = {**fields, "kind": kind, "wall_s": time.time()}
+            self.current = self.current.after(parse_event(msgspec.to_builtins(line, enc_hook=str)))
+            self.retry()
+
+    def count_troubles(self, counts: Mapping[str, int]) -> None:
+        """Replace the counts of the signs of trouble."""
+        self.current = replace(self.current, troubles=dict(counts))
+        self.retry()
+
+    def retry(self) -> None:
+        """Queue a write if the file is behind, unless one is queued already."""
+        if not self._queued and self._is_behind():
+            self._queued = True
+            self._files.submit(self._store)
+
+    def _is_behind(self) -> bool:
+        stored = self._stored
+        if abs(self.current.parity_s - stored.parity_s) >= _PARITY_CHANGE_S:
+            return True
+        return replace(self.current, parity_s=stored.parity_s) != stored
+
+    def _store(self) -> None:
+        # The flag is cleared first, so that a change during this write queues another one.
+        self._queued = False
+        newest = self.current
+        # On a full disk the file stays behind, and the next retry writes it.
+        with suppress(OSError):
+            write_atomically(self._path, msgspec.json.encode(newest))
+            self._stored = newest
 
 
 def begin_with(

@@ -11,6 +11,7 @@ from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.membership.records import StepDown
 
+TICK_S = 0.05
 _HOUR_S = 3600.0
 _DRAIN_DELAY_S = 1.0  # a scheduler's signals to all hosts arrive within this time
 

@@ -1,7 +1,8 @@
 """The summary of a run, folded from its events one at a time.
 
-``ftrain report``, ``ftrain status`` and the coordinator all use it.  The log drops old events, so
-a summary may be incomplete: no recovery decision may depend on it.
+``ftrain report``, ``ftrain status`` and the coordinator's messages all use it.  The log drops old
+events, so a summary may be incomplete: no decision may depend on it.  What the coordinator needs of
+the events to decide is stored with its state (``launch/coordinator/observations.py``).
 """
 
 from __future__ import annotations

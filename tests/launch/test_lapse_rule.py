@@ -107,7 +107,7 @@ class Job:
     def look(self):
         self.hard.durable = VersionId(1, self.copies["checkpoint"])
         self.summary.copied = SimpleNamespace(step=self.copies["upload"], wall_s=1, took_s=1)
-        self.rule.hear(*self.member_reports())
+        self.rule.on_report(*self.member_reports())
         self.rule.look(self.now_s)
 
     @property

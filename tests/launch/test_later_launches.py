@@ -48,7 +48,7 @@ def launch_of(restored, *reports):
     launch = RunSummary.of(events).latest
     progress = Progress(launch.account)
     for one in reports:
-        progress.hear(one)
+        progress.on_report(one)
         progress.notice([one], 0)
     return launch
 

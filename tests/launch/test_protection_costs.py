@@ -131,7 +131,7 @@ class Job:
             for node, cost in enumerate(costs)
         ]
         for report in reports:
-            self.costs.hear(report)
+            self.costs.on_report(report)
         self.costs.training(reports, now_s)
         return reports
 

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, Self
 
 from ftrain.checkpoint.interval import Interval, best_interval_s, lost_share
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.events import WrittenData, parse_event
+from ftrain.launch.common.events import Event, WrittenData, WrittenEvent, parse_event
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
-_INCIDENTS_MIN = 3  # fewer say little about how often things break
-_SECONDS_MIN = 1.0  # failures this frequent need a fix, not more checkpoints
-_GAIN_MIN = 1.1  # the configured interval loses at least so much more than the best
+# Fewer incidents say little about how often things break.
+_INCIDENTS_MIN = 3
+# Failures that call for a shorter interval need a fix, not more checkpoints.
+_SECONDS_MIN = 1.0
+# Advice is given only if the present interval loses this much more than the best one.
+_GAIN_MIN = 1.1
 
 
 def interval_of(config: CheckpointConfig, launch: LaunchSummary) -> Interval:
@@ -23,15 +28,50 @@ def interval_of(config: CheckpointConfig, launch: LaunchSummary) -> Interval:
     return launch.interval.data if launch.interval else Interval(config.every_s)
 
 
-class JobInterval:
-    """Follows the write times.  ``announce`` has to fold each notice into ``launch``."""
+def elapsed_s(launch: str, last_s: float) -> float:
+    """What earlier coordinators have used of an interval that began at Unix time ``last_s``.
+
+    It began no earlier than ``launch``, whose identifier is its time.
+    """
+    return max(0.0, time.time() - max(last_s, int(launch) / 1e9))
+
+
+class JobInterval(JobFeature):
+    """Follows the write times, and keeps the ``current`` interval, which it announces."""
 
     def __init__(
         self, config: CheckpointConfig, launch: LaunchSummary, announce: Callable[[Notice], None]
     ) -> None:
-        self._config, self._announce = config, announce
+        self._config = config
+        self._announce = announce
         self.current = interval_of(config, launch)
-        self._write_s: dict[VersionId | None, float] = {}  # of the slowest node
+        # The slowest node's write time, by checkpoint.
+        self._write_s: dict[VersionId | None, float] = {}
+        self._cost_known = False
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Continue with the interval that an earlier coordinator has stored."""
+        config = job.spec.config.checkpoint
+        observed = job.state.observed.current
+        interval = cls(config, job.log.summary, job.log.announce)
+        interval.current = observed.interval or Interval(config.every_s)
+        interval._cost_known = bool(observed.written and observed.written.data.cost_s)
+        return interval
+
+    def on_notice(self, event: Event, node: int) -> None:
+        """Take a write time, and advise if the cost was unknown when the launch began."""
+        if isinstance(event, WrittenEvent):
+            self.hear(event.data)
+            if not self._cost_known:
+                self.give_advice()
+            self._cost_known = bool(event.data.cost_s)
+
+    def give_advice(self) -> None:
+        """Recommend another interval, if that would lose less time."""
+        history = History.of(self._job.log.run_summary)
+        if advice := advise(self._config, history, self.current.every_s):
+            self._announce(Notice("info", advice, {}))
 
     def hear(self, written: WrittenData) -> None:
         """A node has written its part of a checkpoint."""
@@ -40,17 +80,20 @@ class JobInterval:
 
     def published(self, version: VersionId, reports: Sequence[NodeReport]) -> None:
         """A checkpoint is complete; ``reports``: the newest of each node that has ranks."""
-        write_s, self._write_s = self._write_s.get(version), {}
+        write_s = self._write_s.get(version)
+        self._write_s = {}
         if write_s is None or not all(report.state is NodeState.RUNNING for report in reports):
             return
         if any(report.protection.snapshot_steps for report in reports):
             self.adopt(self.current.after_write(self._config, write_s, pauses=False))
-        else:  # snapshots are taken only for checkpoints, and must not become rarer
+        else:
+            # Snapshots are taken only for checkpoints, and must not become rarer.
             self.adopt(Interval(self._config.every_s, write_s))
 
     def adopt(self, interval: Interval | None) -> None:
         """Use this interval, if there is one."""
-        before, self.current = self.current, interval or self.current
+        before = self.current
+        self.current = interval or self.current
         if self.current.every_s != before.every_s:
             self._announce(Notice("checkpoint_interval", self.current.text(), asdict(self.current)))
 
@@ -59,10 +102,13 @@ class JobInterval:
 class History:
     """The figures of a run that the recommendation is based on."""
 
-    cost_s: float = 0.0  # training time that the newest checkpoint cost; 0: none was written
+    # The training time that the newest checkpoint cost; 0 if none was written.
+    cost_s: float = 0.0
     incidents: int = 0
-    elapsed_s: float = 0.0  # over all launches
-    published: VersionKey | None = None  # the last checkpoint, which no sweep removes
+    # The time of all launches together.
+    elapsed_s: float = 0.0
+    # The last checkpoint, which no sweep removes.
+    published: VersionKey | None = None
 
     @classmethod
     def read(cls, events: Iterable[Mapping[str, Any]]) -> History:
@@ -86,9 +132,11 @@ def advise(config: CheckpointConfig, history: History, every_s: float = 0.0) -> 
 
     ``every_s``: the interval that applies, if not the configured one.
     """
-    mtbf_s, source = config.mtbf_s, "checkpoint.mtbf_s"
+    mtbf_s = config.mtbf_s
+    source = "checkpoint.mtbf_s"
     if not mtbf_s and history.incidents >= _INCIDENTS_MIN:
-        mtbf_s, source = history.elapsed_s / history.incidents, f"{history.incidents} incidents"
+        mtbf_s = history.elapsed_s / history.incidents
+        source = f"{history.incidents} incidents"
     if not (mtbf_s and history.cost_s and config.enabled) or config.durable_every_steps:
         return ""
     best_s = best_interval_s(history.cost_s, mtbf_s)

@@ -6,7 +6,9 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Self, get_args
 
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
@@ -21,6 +23,8 @@ from ftrain.comms.protocol.diagnosis_messages import (
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, ProbeEvent, SlowdownEvent
 from ftrain.launch.common.telemetry_log import TelemetryLog, verdict_event
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
+from ftrain.launch.coordinator.features.hardware import JobHardware
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import hardware_text, script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
@@ -35,7 +39,8 @@ from ftrain.recovery.protocol.diagnosis.rules import (
 
 AgentMessage = TelemetryReport | ProbeResult | StackReply
 
-_STACK_S = 0.2  # for the healthy rank's stack, and again for the suspects'
+# The timeout for the healthy rank's stack, and again for the suspects' stacks.
+_STACK_S = 0.2
 _UNEQUAL_REPLICAS = (
     ". Their optimizer state is compared too. A restart is not exact unless every rank saves its "
     "own: if they differ on purpose, set state_is_replicated = False on the DDP model"
@@ -43,7 +48,7 @@ _UNEQUAL_REPLICAS = (
 _UNEQUAL_CALLS = ". Look for a branch that only some ranks take, or for data of unequal length"
 
 
-class JobDiagnosis:
+class JobDiagnosis(JobFeature):
     """Runs the rules on the agents' telemetry.
 
     Args:
@@ -69,16 +74,46 @@ class JobDiagnosis:
         hardware: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
     ) -> None:
         self._config = job.config.detection
-        self._send, self._log, self._show, self._swap = send, log, show, swap
+        self._send = send
+        self._log = log
+        self._show = show
+        self._swap = swap
         self._tell = tell
-        self._repair, self._hardware = repair, hardware
+        self._repair = repair
+        self._hardware = hardware
         self._rules = DiagnosisRules(self._config)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
-        self._refused_swaps: set[tuple[int, int]] = set()  # generation, node
-        self.hung_epoch = 0  # the newest generation of ranks that a verdict has ended
-        self._restarts: dict[int, RestartOrder] = {}  # the newest for each node
+        # The generation and the node of each refused swap that the user was told of.
+        self._refused_swaps: set[tuple[int, int]] = set()
+        # The newest generation that a verdict has ended.
+        self.hung_epoch = 0
+        # The newest order to restart, by node.
+        self._restarts: dict[int, RestartOrder] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Act on verdicts through the machine, the repair of replicas and the log."""
+        diagnosis: Self = cls(
+            replace(job.spec, run_dir=str(job.directories.run_dir)),
+            send=job.send,
+            log=job.log.write,
+            show=job.log.show,
+            tell=job.log.announce,
+            swap=lambda *request: diagnosis._request_swap(*request),
+            repair=job.features[ReplicaRepair],
+            hardware=job.features[JobHardware].of_nodes,
+        )
+        return diagnosis
+
+    def messages(self) -> MessageHandlers:
+        """The agents send telemetry, and answer probes and requests for stacks."""
+        return dict.fromkeys(get_args(AgentMessage), lambda node, message: self.receive(message))
+
+    def before_end(self) -> None:
+        """Log the open losses before the summary is made."""
+        self.close()
 
     def receive(self, message: AgentMessage) -> None:
         """Take a message of an agent."""
@@ -88,7 +123,8 @@ class JobDiagnosis:
                 waiting.set_result(message.stack)
             return
         order = self._restarts.get(message.node)
-        if order is not None and order.epoch == message.epoch:  # it may have been lost
+        # The order may have been lost, so it is sent again.
+        if order is not None and order.epoch == message.epoch:
             self._send(message.node, order)
         now_s = time.monotonic()
         self._record.write(now_s, message)
@@ -123,6 +159,13 @@ class JobDiagnosis:
             self._time_lost(lost)
         self._record.close()
 
+    def _request_swap(self, node: int, generation: int, cause: str) -> str:
+        """Ask the machine to replace a node; returns why it does not, or ""."""
+        why_not: list[str] = []
+        swap = partial(self._job.machine.request_swap, hung=generation <= self.hung_epoch)
+        self._job.input(lambda: why_not.append(swap(node, generation, cause)))
+        return "".join(why_not)
+
     def _is_repaired(self, found: Diagnosis) -> bool:
         if self._repair is None or found.syndrome is not Syndrome.CORRUPTION:
             return False
@@ -136,7 +179,8 @@ class JobDiagnosis:
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.result()  # an error goes to the loop's exception handler
+            # An error goes to the loop's exception handler.
+            task.result()
 
     async def _mention(self, epoch: int, wait: LongWait) -> None:
         places = script_lines(await self._read_stacks(epoch, wait.stacks_of))
@@ -173,7 +217,8 @@ class JobDiagnosis:
         if all(failure.job_wide for failure in found.failures):
             self._show(Notice("verdict", _terminal_text(found, action), {}))
         if places := script_lines(stacks):
-            in_setup = found.evidence.get("phase") == "starting"  # the step is not restored yet
+            # A rank that is starting has not restored its step yet.
+            in_setup = found.evidence.get("phase") == "starting"
             when = "in the set-up" if in_setup else f"at step {found.step}"
             when = "after that" if "collectives" in found.evidence else when
             text = f"hang {when}: {places} (stacks: ftrain report --html)"
@@ -206,7 +251,8 @@ class JobDiagnosis:
         # A slowdown is swapped only if it still lasts at its first report, ten seconds on.
         if lost.ended or self._config.stragglers != "swap" or found.location is Location.UNKNOWN:
             return
-        epoch, node = self._rules.epoch, found.nodes[-1]
+        epoch = self._rules.epoch
+        node = found.nodes[-1]
         why_not = self._swap(node, epoch, found.text)
         if not why_not:
             self._announce(epoch, found, "swap", {})

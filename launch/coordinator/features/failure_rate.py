@@ -9,30 +9,37 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 import msgspec
 
+from ftrain._compat.coordinator import SummaryObservations
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.observations import Observed
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.failure_history import FailureHistory
+from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 HISTORY_FILE = "failure_history.json"
 _LOOK_S = 0.5
 _STORE_S = 60.0
-_CHANGE_MIN = 1.1  # for which the nodes get a message
+# The nodes get a message when the estimate has changed by this factor.
+_CHANGE_MIN = 1.1
 
 
-class JobFailureRate:
+class JobFailureRate(JobFeature):
     """Observes the membership machine and the launch's findings.
 
     ``files`` writes the history to ``directory``.  A missing or damaged one starts anew, which only
-    makes the intervals shorter.  ``broadcast`` sends to every connected agent.
+    makes the intervals shorter.  ``broadcast`` sends to every connected agent.  ``observed`` knows
+    what the log may have dropped of ``launch``.
     """
 
     def __init__(
@@ -43,16 +50,53 @@ class JobFailureRate:
         directory: Path,
         files: FileQueue,
         broadcast: Callable[[Mtbf], None],
+        observed: Observed | None = None,
     ) -> None:
-        self.assumed = NO_MTBF  # what the nodes were told last
-        self._config, self._machine, self._launch = config, machine, launch
-        self._path, self._files, self._broadcast = directory / HISTORY_FILE, files, broadcast
+        # The estimate that the nodes were told last.
+        self.assumed = NO_MTBF
+        self._config = config
+        self._machine = machine
+        self._launch = launch
+        self._path = directory / HISTORY_FILE
+        self._files = files
+        self._broadcast = broadcast
         self.history = FailureHistory()
         with suppress(OSError, *BAD_INPUT):
             self.history = msgspec.json.decode(self._path.read_bytes(), type=FailureHistory)
-        self._stored, self._stored_s = self.history, 0.0
-        self._training_nodes, self._looked_s = 0, 0.0  # at the previous look
-        self._signs = _signs_of_trouble(launch)
+        self._stored = self.history
+        self._stored_s = 0.0
+        # The number of nodes that trained at the previous look, and its time.
+        self._training_nodes = 0
+        self._looked_s = 0.0
+        self._observed = observed or SummaryObservations(launch)
+        self._dropped_troubles = Counter(self._observed.current.troubles) - _troubles(launch)
+        self._troubles = self._dropped_troubles + _troubles(launch)
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Keep the history with the coordinator's state."""
+        return cls(
+            job.spec.config,
+            job.machine,
+            job.log.summary,
+            job.state.directory,
+            job.log.files,
+            job.agents.broadcast,
+            job.state.observed,
+        )
+
+    def on_agent(self, node: int) -> None:
+        """Tell the node what the others were told."""
+        if self.assumed.any_s:
+            self._job.agents.send(node, self.assumed)
+
+    def on_phase(self) -> None:
+        """Training may have begun or ended."""
+        self.look(time.monotonic())
+
+    def on_end(self, end: EndJob) -> None:
+        """An end that loses updates is a sign of trouble."""
+        self.look(time.monotonic())
 
     async def run(self) -> None:
         """Update the failure history periodically, until cancelled."""
@@ -66,21 +110,26 @@ class JobFailureRate:
         trained = self.history.after_training(now_s - self._looked_s, self._training_nodes)
         self.history = self._updated(trained)
         training = self._machine.phase is Phase.RUNNING and self._machine.hard.incident is None
-        self._training_nodes, self._looked_s = nodes * training, now_s
+        self._training_nodes = nodes if training else 0
+        self._looked_s = now_s
         if nodes and self._config.snapshot.follows_failures:
             self._tell(self.history.mtbf(nodes, self._config.checkpoint.mtbf_s))
         urgent = self.history != trained or not training
         if self.history != self._stored and (urgent or now_s >= self._stored_s + _STORE_S):
-            self._stored, self._stored_s = self.history, now_s
+            self._stored = self.history
+            self._stored_s = now_s
             self._files.submit(partial(_store, self._path, self.history))
 
     def _updated(self, history: FailureHistory) -> FailureHistory:
         """An incident without a failed rank or a lost node is a drain, a swap or a resize."""
-        before, self._signs = self._signs, _signs_of_trouble(self._launch)
-        if self._signs > before:
+        before = self._troubles
+        self._troubles = self._dropped_troubles + _troubles(self._launch)
+        if self._troubles != self._observed.current.troubles:
+            self._observed.count_troubles(self._troubles)
+        if _signs(self._troubles) > _signs(before):
             history = history.after_trouble()
         hard = self._machine.hard
-        if hard.incident is None or hard.stop_cause or not self._launch.account.running_s:
+        if hard.incident is None or hard.stop_cause or self._observed.current.first_step is None:
             return history
         node_lost = any(why.startswith("was lost") for _, why in hard.incident.nodes)
         if node_lost or hard.incident.failures:
@@ -94,18 +143,28 @@ class JobFailureRate:
             self._broadcast(mtbf)
 
 
-def _signs_of_trouble(launch: LaunchSummary) -> int:
-    """Grows with each verdict, hardware finding, failed audit and lapse.
+def _troubles(launch: LaunchSummary) -> Counter[str]:
+    """Count each verdict, hardware finding and lapse under a name, and the failed audits."""
+    found = launch.account.diagnosis
+    verdicts = (finding.event for finding in found.findings)
+    counts = Counter(f"verdict {one.syndrome} {one.ranks} {one.links}" for one in verdicts)
+    for (node, finding), count in found.hardware_counts.items():
+        counts[f"hardware {node} {finding!r}"] = count
+    for tier, count in launch.lapse_counts.items():
+        counts[f"lapse {tier}"] = count
+    counts["audit"] = len(found.audit_findings)
+    return counts
+
+
+def _signs(troubles: Counter[str]) -> int:
+    """A number that grows with each new trouble.
 
     One that keeps coming back, as throttling does, counts only the 1st, 2nd, 4th, 8th, … time.
     """
-    found = launch.account.diagnosis
-    events = (finding.event for finding in found.findings)
-    verdicts = Counter((event.syndrome, event.ranks, event.links) for event in events)
-    counts = *verdicts.values(), *found.hardware_counts.values(), *launch.lapse_counts.values()
-    return sum(count.bit_length() for count in (*counts, len(found.audit_findings)))
+    return sum(count.bit_length() for count in troubles.values())
 
 
 def _store(path: Path, history: FailureHistory) -> None:
-    with suppress(OSError):  # the next attempt has all of it again
+    # A failure loses nothing, because the next attempt writes the whole history.
+    with suppress(OSError):
         write_atomically(path, msgspec.json.encode(history))

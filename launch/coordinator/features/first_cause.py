@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Self
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.comms.protocol.messages import FailureKind, NodeReport, Notice, RankFailure
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.reporting.incidents import Tracebacks
+from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.roster import Trouble, is_consequence
 from ftrain.recovery.protocol.membership.transitions import Phase
 
-_GATHER_S = 0.3  # after the first failure, for the other ranks that raise the same
+# After the first failure, other ranks get this long to raise the same error.
+_GATHER_S = 0.3
 # These have messages of their own, as verdicts do.
 _ANNOUNCED = (
     *(FailureKind.NON_FINITE, FailureKind.SPIKE, FailureKind.OVERFLOW, FailureKind.CORRUPTION),
@@ -19,40 +24,59 @@ _ANNOUNCED = (
 )
 
 
-class FirstCause:
+@released_attributes
+class FirstCause(JobFeature):
     """An error about a lost peer is shown only if all ranks have stopped without another cause."""
 
     def __init__(self, machine: Membership, notifier: Notifier) -> None:
-        self._machine, self._notifier = machine, notifier
+        self._machine = machine
+        self._notifier = notifier
         self._tracebacks = Tracebacks()
-        self._epochs: set[int] = set()  # that have failures which were not shown
-        self._consequences: dict[tuple[int, int], list[RankFailure]] = {}  # by epoch and node
+        # The generations that have failures which were not shown.
+        self._generations: set[int] = set()
+        # The failures that only follow from another one, by generation and node.
+        self._consequences: dict[tuple[int, int], list[RankFailure]] = {}
         # Whether the next incident needs a line; a start that fails has one of its own.
         self._untold = machine.phase is Phase.RECOVERING and machine.hard.incident is None
 
-    def hear(self, report: NodeReport) -> None:
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Show causes on the job's terminals."""
+        return cls(job.machine, job.log)
+
+    def on_report(self, report: NodeReport) -> None:
         """Take a node's failures."""
         if not report.failures:
             return
         self._consequences[report.epoch, report.node] = [*filter(is_consequence, report.failures)]
         causes = [one for one in report.failures if not is_consequence(one)]
         if causes and self._tracebacks.add(report.epoch, report.node, causes):
-            self._epochs.add(report.epoch)
+            self._generations.add(report.epoch)
             asyncio.get_running_loop().call_later(_GATHER_S, self.show)
 
-    def follow(self) -> None:
+    def on_phase(self) -> None:
         """The job has entered another phase."""
         phase = self._machine.phase
-        if phase is Phase.STOPPING:  # which may take long on GPUs
+        # Stopping may take long on GPUs, so the cause does not wait for its end.
+        if phase is Phase.STOPPING:
             asyncio.get_running_loop().call_later(_GATHER_S, self.show)
         elif phase is not Phase.RECOVERING:
             self.show(settled=True)
         if phase is Phase.RUNNING:
             self._untold = True
 
+    def before_incident_record(self) -> None:
+        """The cause comes before the incident's line."""
+        self.show()
+
+    def on_end(self, end: EndJob) -> None:
+        """No other cause will be found."""
+        self.show(settled=True)
+
     def show(self, *, settled: bool = False) -> None:
         """Show what is known; ``settled``: no other cause will be found."""
-        hard, phase = self._machine.hard, self._machine.phase
+        hard = self._machine.hard
+        phase = self._machine.phase
         incident = hard.incident
         known = Trouble(incident.failures, incident.nodes) if incident else Trouble()
         explained = bool(known.losses().nodes) or not all(map(is_consequence, known.failures))
@@ -69,9 +93,9 @@ class FirstCause:
             for (epoch, node), failures in self._consequences.items():
                 if incident and epoch >= incident.epoch and not (explained or known.nodes):
                     self._tracebacks.add(epoch, node, failures)
-                    self._epochs.add(epoch)
+                    self._generations.add(epoch)
             self._consequences.clear()
-        for epoch in sorted(self._epochs):
+        for epoch in sorted(self._generations):
             for text in self._tracebacks.take(epoch):
                 self._notifier.announce(Notice("traceback", text, {"epoch": epoch}), node=0)
-        self._epochs.clear()
+        self._generations.clear()

@@ -7,18 +7,22 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Self
 
 from ftrain.checkpoint.storage.files import NewFile, page_buffer
 from ftrain.comms.files.background import off_loop
 from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.events import Event, MemoryEvent, WrittenEvent
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.snapshot.memory import in_words
 
-_SLOW_BYTES_PER_S = 20e6  # a state that fits at this speed is not worth a test write
+# A state that fits into the grace period at this speed is not worth a test write.
+_SLOW_BYTES_PER_S = 20e6
 _BLOCK_BYTES = 16 << 20
 _PROBE_BYTES = 128 << 20
 
 
-class GraceCheck:
+class GraceCheck(JobFeature):
     """Compares the time to write a checkpoint with half of ``launch.stop_grace_s``."""
 
     def __init__(self, config: FtrainConfig, directory: Path, warn: Callable[[str], None]) -> None:
@@ -26,8 +30,26 @@ class GraceCheck:
         self._directory = directory
         self._warn = warn
         self._limit_s = config.launch.stop_grace_s / 2
-        self._warned = self._estimated = self._measured = False
-        self.estimate_s = 0.0  # of the write time, before the first checkpoint; 0: none
+        self._warned = False
+        self._estimated = False
+        self._measured = False
+        # The estimated write time before the first checkpoint; 0 if there is no estimate.
+        self.estimate_s = 0.0
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Test the job's checkpoint directory."""
+        return cls(job.spec.config, job.directories.store.directory, job.log.announce_warning)
+
+    def on_notice(self, event: Event, node: int) -> None:
+        """Take a write time, or else estimate one as soon as the size of the state is known."""
+        if isinstance(event, WrittenEvent):
+            self.measured(event.data.seconds)
+        elif isinstance(event, MemoryEvent):
+            if (written := self._job.state.observed.current.written) is not None:
+                self.measured(written.data.seconds)
+            else:
+                self._job.spawn(self.estimate(event.data.snapshot_bytes))
 
     def measured(self, write_s: float) -> None:
         """A node took this long for its part of a checkpoint, in this launch or the last one."""
@@ -47,9 +69,11 @@ class GraceCheck:
         try:
             bytes_per_s = await off_loop(write_speed, self._directory, node_bytes)
         except OSError:
-            return  # the first checkpoint will report it
+            # The first checkpoint will report the error.
+            return
         bytes_per_s = min(bytes_per_s, bytes_per_s_max)
-        write_s = self.estimate_s = node_bytes / bytes_per_s
+        write_s = node_bytes / bytes_per_s
+        self.estimate_s = write_s
         basis = f"{in_words(node_bytes)} per node at {in_words(round(bytes_per_s))}/s"
         self._compare(write_s, f"writing a checkpoint may take {write_s:.3g} s ({basis})")
 
@@ -67,10 +91,12 @@ class GraceCheck:
 def write_speed(directory: Path, bytes_max: int) -> float:
     """Bytes per second of a synced write to ``directory``; leaves no file.  Raises OSError."""
     block = page_buffer(_BLOCK_BYTES)
-    block[:] = os.urandom(_BLOCK_BYTES)  # a file system may compress
+    # The data is random, because a file system may compress.
+    block[:] = os.urandom(_BLOCK_BYTES)
     offsets = range(0, min(bytes_max, _PROBE_BYTES), _BLOCK_BYTES)
     path = directory / ".write-speed.new"
-    path.unlink(missing_ok=True)  # of a coordinator that was killed here
+    # A coordinator that was killed here has left its file.
+    path.unlink(missing_ok=True)
     try:
         with NewFile(path) as file:
             began_s = time.monotonic()

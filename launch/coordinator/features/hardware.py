@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Self
 
 from ftrain.comms.protocol.messages import HardwareFinding, NodeReport, Notice
 from ftrain.launch.common.events import Event, HardwareData, HardwareEvent
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 
 _Findings = tuple[HardwareFinding, ...]
-_LINES_MAX = 32  # in one incident or verdict
+# One incident or verdict names at most this many findings.
+_LINES_MAX = 32
 
 
-class JobHardware:
+class JobHardware(JobFeature):
     """Tracks each node's hardware findings, starting with those ``known`` from the event log."""
 
     def __init__(
@@ -20,14 +23,26 @@ class JobHardware:
         log: Callable[[Event], None],
         show: Callable[[Notice, int], None],
     ) -> None:
-        self._log, self._show = log, show
+        self._log = log
+        self._show = show
         self._current = dict(known)
-        self._of_incident = dict(known)  # with those that have ended since the incident began
+        # An incident also names the findings that have ended since it began.
+        self._of_incident = dict(known)
         self._shown = {(node, one) for node, findings in known.items() for one in findings}
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Continue from the findings that the launch has logged."""
+        return cls(job.log.summary.account.diagnosis.hardware, job.log.write, job.log.show)
+
+    def on_report(self, report: NodeReport) -> None:
+        """Take the node's findings."""
+        self.hear(report, in_incident=self._job.machine.hard.incident is not None)
 
     def hear(self, report: NodeReport, *, in_incident: bool) -> None:
         """Take a node's report.  Throttling comes and goes, so the terminal gets a finding once."""
-        node, findings = report.node, report.hardware
+        node = report.node
+        findings = report.hardware
         if findings == (before := self._current.get(node, ())):
             return
         self._current[node] = findings
@@ -45,7 +60,8 @@ class JobHardware:
 
     def close_incident(self) -> tuple[str, ...]:
         """What was found at the failure, or during the recovery."""
-        found, self._of_incident = self._of_incident, dict(self._current)
+        found = self._of_incident
+        self._of_incident = dict(self._current)
         return _lines(found)
 
 

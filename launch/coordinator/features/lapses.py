@@ -7,8 +7,13 @@ import math
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
+from typing import Self
 
+from ftrain._compat.attributes import released_attributes
+from ftrain._compat.coordinator import SummaryObservations
+from ftrain.checkpoint.interval import Interval
 from ftrain.checkpoint.storage.directory import make_folders, try_operations
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
@@ -23,24 +28,32 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import RemoteCopies
-from ftrain.launch.coordinator.features.checkpoint_interval import interval_of
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.features.uploads import Uploads
+from ftrain.launch.coordinator.observations import Observed
 from ftrain.launch.reporting.lapses import lapse_text
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatch, next_repair
+from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 _LOOK_S = 0.25
 _FROM_SNAPSHOTS = (RestoreLevel.MEMORY, RestoreLevel.PARITY)
-_LEAD_UPDATES = 4  # a checkpoint is ordered for a step ahead of the ranks
-_RETRY_UPDATES = 16  # by then, ranks that heard of the order late have taken its snapshot too
+# A checkpoint is ordered for a step this many updates ahead of the ranks.
+_LEAD_UPDATES = 4
+# After this many updates, ranks that heard of the order late have taken its snapshot too.
+_RETRY_UPDATES = 16
 # Slow rates per node, for copies whose duration is not measured, or not yet.
-_MEMORY_BYTES_PER_S, _TRANSFER_BYTES_PER_S = 1e9, 5e7
-_ALLOCATION_S = 20.0  # assumed until the snapshots' memory is allocated and its size is known
+_MEMORY_BYTES_PER_S = 1e9
+_TRANSFER_BYTES_PER_S = 5e7
+# A snapshot is assumed to take this long until its memory is allocated and its size is known.
+_ALLOCATION_S = 20.0
 
 
-class JobLapses:
-    """Watches all tiers.  ``announce`` has to fold each notice into ``summary``.
+@released_attributes
+class JobLapses(JobFeature):
+    """Watches all tiers.  ``announce`` has to fold each notice into ``observed``.
 
     ``directory`` holds the checkpoints, ``save`` requests one, and ``send`` reaches a node's agent.
     """
@@ -56,17 +69,43 @@ class JobLapses:
         announce: Callable[[Notice], None],
         send: Callable[[int, object], None],
         save: Callable[[], None],
+        observed: Observed | None = None,
     ) -> None:
         assert summary.latest is not None
-        self._config, self._machine, self._directory = config, machine, directory
-        self._summary, self._launch, self._uploads = summary, summary.latest, uploads
-        self._announce, self._send, self._save = announce, send, save
-        self._watches = {tier: TierWatch(tier, self._launch.lapses.get(tier)) for tier in Tier}
+        self._config = config
+        self._machine = machine
+        self._directory = directory
+        self._account = summary.latest.account
+        self._observed = observed or SummaryObservations(summary)
+        self._uploads = uploads
+        self._announce = announce
+        self._send = send
+        self._save = save
+        open_lapses = self._observed.current.lapses
+        self._watches = {tier: TierWatch(tier, open_lapses.get(tier)) for tier in Tier}
         self._order = RepairOrder(0, Repair.NONE)
         self._probe: asyncio.Task[str] | None = None
-        self._epoch = 0  # of the previous look
-        self._written = 0  # changes while checkpoint files are written
-        self._updated = VersionId(0, 0)  # the newest update of any rank
+        # The generation at the previous look.
+        self._generation = 0
+        # This number changes while checkpoint files are written.
+        self._written = 0
+        # The newest update of any rank.
+        self._updated = VersionId(0, 0)
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Watch the job's snapshots, parity, checkpoints and uploads."""
+        return cls(
+            job.spec.config,
+            job.machine,
+            job.log.run_summary,
+            job.directories.store.directory,
+            job.features[Uploads].copies,
+            announce=job.log.announce,
+            send=job.send,
+            save=partial(job.input, partial(job.machine.request_flush, kept=True)),
+            observed=job.state.observed,
+        )
 
     @property
     def tiers(self) -> list[Tier]:
@@ -79,7 +118,7 @@ class JobLapses:
             await asyncio.sleep(_LOOK_S)
             self.look(time.monotonic())
 
-    def hear(self, report: NodeReport) -> None:
+    def on_report(self, report: NodeReport) -> None:
         """Take any report."""
         if report.updates.step:
             self._updated = max(self._updated, VersionId(report.epoch, report.updates.step))
@@ -90,10 +129,12 @@ class JobLapses:
         step = min((report.updates.step for report in reports), default=0)
         if self._machine.phase is not Phase.RUNNING or not step:
             return
-        copies, step_s = self._copies(reports), max(report.step_s for report in reports)
-        before, self._epoch = self._epoch, self._machine.hard.epoch
+        copies = self._copies(reports)
+        step_s = max(report.step_s for report in reports)
+        before = self._generation
+        self._generation = self._machine.hard.epoch
         for tier, watch in self._watches.items():
-            if before != self._epoch:
+            if before != self._generation:
                 watch.begin(step, now_s)
             if lapse := watch.look(step, step_s, copies[tier], now_s):
                 self._report(lapse)
@@ -104,9 +145,14 @@ class JobLapses:
         if self._config.snapshot.enabled and self._machine.hard.snapshots:
             self._repair(reports, copies)
 
+    def on_end(self, end: EndJob) -> None:
+        """Close the lapses, or report the last one."""
+        self.finish()
+
     def finish(self) -> None:
         """The launch ends: say whether its last checkpoint lacks completed updates."""
-        durable, step = self._machine.hard.durable, self._updated.step
+        durable = self._machine.hard.durable
+        step = self._updated.step
         saved = durable.step if durable is not None else 0
         if step <= saved:
             why = "training is over, and every update is in a checkpoint"
@@ -114,8 +160,9 @@ class JobLapses:
                 if tier is not Tier.UPLOAD:
                     self._report(Lapse(tier.value, saved, saved, 0, 0.0, ended=True, cause=why))
         elif self._config.checkpoint.enabled:
-            account = self._launch.account
-            account.step = max(account.step, step)  # the nodes may no longer report it
+            account = self._account
+            # The nodes may no longer report this step.
+            account.step = max(account.step, step)
             self._report(Lapse.at(FINAL, step, saved, account.step_s))
 
     def _report(self, lapse: Lapse) -> None:
@@ -126,10 +173,13 @@ class JobLapses:
     # ------------------------------------------------------------------ what the rule sees
 
     def _copies(self, reports: Sequence[NodeReport]) -> dict[Tier, Copies]:
-        config, hard, takes_s = self._config.checkpoint, self._machine.hard, self._durations()
+        config = self._config.checkpoint
+        hard = self._machine.hard
+        takes_s = self._durations()
         update = max(report.updates.every_steps for report in reports)
         snapshot = max(report.protection.snapshot_steps for report in reports)
-        if hard.memory is MemoryLevel.CHECKPOINTS:  # the user has been told
+        # At this level there are no regular snapshots, and the user has been told.
+        if hard.memory is MemoryLevel.CHECKPOINTS:
             snapshot = 0
         parity = max(report.protection.parity_steps for report in reports)
         began = min(report.phases.began_step for report in reports)
@@ -144,11 +194,11 @@ class JobLapses:
         )
         lead_steps = max(awaited, _LEAD_UPDATES * update)
         every = max(config.every_steps, lead_steps)
-        every_s = 0.0 if config.every_steps else interval_of(config, self._launch).every_s
-        first, copied = self._launch.account.first_step, self._summary.copied
+        observed = self._observed.current
+        interval = observed.interval or Interval(config.every_s)
+        every_s = 0.0 if config.every_steps else interval.every_s
+        first = observed.first_step or 0
         saved = hard.durable.step if hard.durable is not None else 0
-        if copied is not None and copied.wall_s < self._launch.account.began_s:
-            copied = None
         return {
             Tier.SNAPSHOT: Copies(
                 newest=_oldest(v if v and v.epoch == hard.epoch else restored for v in committed),
@@ -173,7 +223,7 @@ class JobLapses:
                 repair_timeout_steps=2 * lead_steps,
             ),
             Tier.UPLOAD: Copies(
-                newest=copied.step if copied is not None else None,
+                newest=observed.copied_step,
                 start=min(first, began),
                 every_steps=max(every, config.remote_every_steps) if self._uploads else 0,
                 every_s=max(every_s, 0 if config.remote_every_steps else config.remote_every_s),
@@ -183,8 +233,9 @@ class JobLapses:
 
     def _durations(self) -> dict[Tier, float]:
         """How long one copy takes in each tier."""
-        config, summary = self._config, self._summary
-        nbytes = max((one.snapshot_bytes for one in self._launch.memory.values()), default=0)
+        config = self._config
+        observed = self._observed.current
+        nbytes = observed.node_bytes
         allocating = not nbytes and config.snapshot.enabled and self._machine.hard.snapshots
         snapshot_s = _ALLOCATION_S if allocating else nbytes / _MEMORY_BYTES_PER_S
 
@@ -192,11 +243,11 @@ class JobLapses:
             unlimited_s = measured_s or nbytes / _TRANSFER_BYTES_PER_S
             return snapshot_s + max(unlimited_s, nbytes / (bytes_per_s_max or math.inf))
 
-        written_s = summary.written.data.seconds if summary.written else 0.0
-        copied_s = summary.copied.took_s if summary.copied else 0.0
+        written_s = observed.written.data.seconds if observed.written else 0.0
+        copied_s = observed.copied.took_s if observed.copied else 0.0
         return {
             Tier.SNAPSHOT: snapshot_s,
-            Tier.PARITY: transfer_s(self._launch.parity_s, config.snapshot.parity_bytes_per_s_max),
+            Tier.PARITY: transfer_s(observed.parity_s, config.snapshot.parity_bytes_per_s_max),
             Tier.CHECKPOINT: transfer_s(written_s, config.checkpoint.bytes_per_s_max),
             Tier.UPLOAD: transfer_s(copied_s, config.checkpoint.remote_bytes_per_s_max),
         }
@@ -205,17 +256,21 @@ class JobLapses:
 
     def _repair(self, reports: Sequence[NodeReport], copies: dict[Tier, Copies]) -> None:
         """The other tiers are made from snapshots, so those are repaired first."""
-        epoch, written = self._machine.hard.epoch, sum(r.flush_progress for r in reports)
+        epoch = self._machine.hard.epoch
+        written = sum(r.flush_progress for r in reports)
         watches = (self._watches[tier] for tier in (Tier.SNAPSHOT, Tier.CHECKPOINT, Tier.PARITY))
         lapsed = [watch for watch in watches if watch.lapsed]
         # New ranks may be the cure, and a restart would interrupt a write that is only slow.
-        restarted, writing = self._order.epoch != epoch, written != self._written
+        restarted = self._order.epoch != epoch
+        writing = written != self._written
         self._written = written
         for watch in lapsed if restarted or writing else ():
             watch.await_copy(copies[watch.tier])
         if not lapsed:
-            self._order, self._probe = RepairOrder(epoch, Repair.NONE), None
-        elif restarted:  # or the coordinator is new, and continues with the nodes' repair
+            self._order = RepairOrder(epoch, Repair.NONE)
+            self._probe = None
+        elif restarted:
+            # This coordinator may also be new, and then it continues with the nodes' repair.
             self._order = RepairOrder(epoch, reports[0].updates.repair)
         elif lapsed[0].tier is Tier.PARITY and self._order.repair is Repair.RANKS_WRITE:
             self._order = RepairOrder(epoch, Repair.RECONNECT)
@@ -230,7 +285,8 @@ class JobLapses:
     def _escalate(self, lapsed: Sequence[TierWatch], problem: str) -> None:
         writable = self._config.checkpoint.enabled and not problem
         checkpoints = self._watches[Tier.CHECKPOINT]
-        saves, cleared = checkpoints.lapsed, checkpoints.cause and not problem
+        saves = checkpoints.lapsed
+        cleared = checkpoints.cause and not problem
         if saves and problem != checkpoints.cause:
             checkpoints.cause = problem
             if problem:
@@ -251,7 +307,8 @@ class JobLapses:
         """
         if not self._config.checkpoint.enabled:
             return ""
-        self._probe = probe = self._probe or asyncio.create_task(off_loop(self._try_writing))
+        probe = self._probe or asyncio.create_task(off_loop(self._try_writing))
+        self._probe = probe
         if not probe.done():
             return None
         self._probe = None

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
+from typing import Self
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.comms.protocol.messages import NO_MTBF, MemoryLevel, Mtbf, NodeReport, Notice
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.events import (
@@ -13,17 +16,25 @@ from ftrain.launch.common.events import (
     ScheduleData,
     ScheduleEvent,
 )
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
 from ftrain.launch.reporting.schedule import ScheduleRules, schedule_of
 from ftrain.launch.reporting.summary import LaunchSummary
+from ftrain.recovery.protocol.membership.effects import EndJob
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
+from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.snapshot.memory import in_words
 
-_LOG_EVERY_S_MIN, _LOG_EVERY_S_MAX = 2.0, 60.0  # between them: a tenth of the launch's age
+# The costs are logged after a tenth of the launch's age, within these limits.
+_LOG_EVERY_S_MIN = 2.0
+_LOG_EVERY_S_MAX = 60.0
 _LOST_S_MIN = 0.001
 _MEMORY_SETTLES_S = 3.0
 _MEMORY_CHANGE = 1.5
 
 
-class ProtectionCosts:
+@released_attributes
+class ProtectionCosts(JobFeature):
     """Logs the time lost to protection, and announces the schedule and the memory.
 
     ``log`` has to fold each event into ``summary``, which is all that a new coordinator needs.
@@ -38,12 +49,37 @@ class ProtectionCosts:
         show: Callable[[Notice], None],
     ) -> None:
         self._rules = ScheduleRules(config.snapshot, config.checkpoint)
-        self._summary, self._log, self._show = summary, log, show
-        self._costliest: dict[int, NodeReport] = {}  # by generation, until it is logged
+        self._summary = summary
+        self._log = log
+        self._show = show
+        # Each generation's report with the largest loss, until that is logged.
+        self._costliest: dict[int, NodeReport] = {}
         self._logged_s = 0.0
         self._memory = MemoryLine(summary.memory)
 
-    def hear(self, report: NodeReport) -> None:
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Continue from the costs that the launch has logged."""
+        return cls(job.spec.config, job.log.summary, job.log.write, job.log.show)
+
+    def after_batch(self) -> None:
+        """Follow the costs while the job trains."""
+        machine = self._job.machine
+        if machine.phase is Phase.RUNNING:
+            mtbf = self._job.features[JobFailureRate].assumed
+            self.training(machine.member_reports(), time.time(), mtbf)
+
+    def before_incident_record(self) -> None:
+        """The account prices an incident's repeated steps with the costs that are logged."""
+        self.flush()
+
+    def on_end(self, end: EndJob) -> None:
+        """Log the remaining costs for the summary."""
+        self.flush()
+        if end.exit_code in (0, EXIT_SAVED):
+            self.finish(self._job.machine.member_reports())
+
+    def on_report(self, report: NodeReport) -> None:
         """Take any report.  Ranks wait for each other, so the largest loss is the job's."""
         known = self._costliest.get(report.epoch)
         logged_s = self._summary.account.protection_s.get(report.epoch, 0.0)
@@ -66,9 +102,11 @@ class ProtectionCosts:
 
     def flush(self) -> None:
         """Log what has been lost since the last event."""
-        reports, self._costliest = self._costliest, {}
+        reports = self._costliest
+        self._costliest = {}
         for epoch, report in sorted(reports.items()):
-            lost_s, share = round(report.protection.lost_s, 6), round(_step_share(report), 6)
+            lost_s = round(report.protection.lost_s, 6)
+            share = round(_step_share(report), 6)
             self._log(OverheadEvent(epoch=epoch, lost_s=lost_s, step_share=share))
 
     def finish(self, reports: Sequence[NodeReport]) -> None:
@@ -92,7 +130,8 @@ class MemoryLine:
     def due(self, reports: Sequence[NodeReport], now_s: float) -> str:
         """The line, if it is time for one; else ""."""
         if self._seen != self._nodes:
-            self._seen, self._changed_s = dict(self._nodes), now_s
+            self._seen = dict(self._nodes)
+            self._changed_s = now_s
         settled = abs(now_s - self._changed_s) >= _MEMORY_SETTLES_S
         return self.text(reports) if settled else ""
 

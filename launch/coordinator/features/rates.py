@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Self
 
 from ftrain.comms.protocol.messages import Formation, MeasuredRates
 from ftrain.configs.schema import FtrainConfig
@@ -17,16 +18,31 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.formatting import age_text, size_text
 from ftrain.launch.common.parity_groups import guard_groups
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.recovery.protocol.rates import SLOW_REBUILD_S, RateMeter, planner_rates
 
 
-class JobRates:
+class JobRates(JobFeature):
     """The rates of one launch; ``stored`` are those that its earlier coordinators have measured."""
 
     def __init__(
         self, config: FtrainConfig, stored: MeasuredRates, warn: Callable[[str], None]
     ) -> None:
-        self._config, self._meter, self._warn = config, RateMeter(stored), warn
+        self._config = config
+        self._meter = RateMeter(stored)
+        self._warn = warn
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Continue from the rates in the machine's state."""
+        return cls(job.spec.config, job.machine.hard.rates, job.log.announce_warning)
+
+    def on_notice(self, event: Event, node: int) -> None:
+        """Have the machine store the rates if they have changed."""
+        machine = self._job.machine
+        rates = self.hear(event, machine.hard.formation)
+        if rates != machine.hard.rates:
+            self._job.input(machine.measured, rates)
 
     def hear(self, event: Event, formation: Formation | None) -> MeasuredRates:
         """Take any notice of a node; returns the rates to store."""
@@ -44,7 +60,8 @@ class JobRates:
                 self._warn_if_slow(fetched.nbytes)
             case WrittenEvent(data=written):
                 limit = self._config.checkpoint.bytes_per_s_max
-                if not limit or written.nbytes < written.seconds * limit / 2:  # reads have no limit
+                # Reads have no limit, so a write that the limit has slowed says nothing about them.
+                if not limit or written.nbytes < written.seconds * limit / 2:
                     self._meter.written(written.nbytes, written.seconds)
         return self._meter.measured
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Self
 
 import msgspec
 
@@ -19,6 +20,9 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodePlace, NodeReport, RestorePlan, VersionId
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.features.publishing import Publishing
+from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis
 from ftrain.recovery.protocol.repair import RepairState
@@ -27,7 +31,7 @@ _TRIES_MAX = 2
 _PIN = "replicas"
 
 
-class ReplicaRepair:
+class ReplicaRepair(JobFeature):
     """Pins the last checkpoint on which the replicas agreed, and goes back to it after a verdict.
 
     The state is in ``state/replicas.json``, for the next coordinator of the same launch.
@@ -42,16 +46,33 @@ class ReplicaRepair:
             config.numerics.enabled and config.checkpoint.enabled and not config.fleet.coordinator
         )
         self._tries_max = max(_TRIES_MAX, config.detection.node_failures_max if job.spares else 0)
-        self._checkpoints, self._bad = checkpoints, bad
+        self._checkpoints = checkpoints
+        self._bad = bad
         self._path = Path(job.run_dir, "state", "replicas.json")
         self._writing = threading.Lock()
         self._storing: asyncio.Future[None] | None = None
         self._noticed_ns = time.monotonic_ns()
-        self._state = self._stored = RepairState(launch=launch)
-        with suppress(OSError, *BAD_INPUT):  # then the replicas have to agree anew
+        self._state = RepairState(launch=launch)
+        self._stored = self._state
+        # Without the file, the replicas have to agree anew.
+        with suppress(OSError, *BAD_INPUT):
             stored = msgspec.json.decode(self._path.read_bytes(), type=RepairState)
             if stored.launch == launch:
                 self._change(stored)
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Pin and rule out the job's checkpoints."""
+        return cls(
+            replace(job.spec, run_dir=str(job.directories.run_dir)),
+            job.launch,
+            job.features[Publishing].checkpoints,
+            job.features[Restores].policy.bad_versions,
+        )
+
+    async def before_planning(self) -> None:
+        """The plan must not choose a checkpoint that is about to be marked."""
+        await self.stored()
 
     def equal(self, epoch: int, step: int, comparisons: int) -> None:
         """See ``RepairState.equal``."""
@@ -99,6 +120,10 @@ class ReplicaRepair:
         if self._state.agreed >= 0:
             self._change(self._state.began(epoch, plan.version.step if plan.version else 0))
 
+    def on_plan(self, generation: int, plan: RestorePlan) -> None:
+        """The replicas have to agree anew from the restored step."""
+        self.began(generation, plan)
+
     def note_on(self, saved: VersionId | None) -> str:
         """What to add to a job's last message if it has saved an unsound state."""
         if saved is None or not (self._state.going_back and self._mark.covers(saved)):
@@ -126,7 +151,8 @@ class ReplicaRepair:
         """In a thread; writes the newest state, so a stalled disk does not build up a queue."""
         with self._writing:
             while (state := self._state) != self._stored:
-                with suppress(OSError):  # a full disk is reported for the coordinator's state
+                # A full disk is reported when the coordinator's state can't be stored.
+                with suppress(OSError):
                     write_atomically(self._path, msgspec.json.encode(state))
                 if state.going_back:
                     self._checkpoints.mark_unsound(state.epoch, state.agreed, state.reason)

@@ -8,8 +8,17 @@ from collections.abc import Callable
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.coordinator.features.base import JobFeature
 
 _POLL_S = 0.5
+
+
+class Stalls(JobFeature):
+    """Takes the delay of the event log's writes as a measure of the file system."""
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        await report_stalls(self._job.spec, self._job.log.files, self._job.log.announce)
 
 
 async def report_stalls(job: JobSpec, queue: FileQueue, announce: Callable[[Notice], None]) -> None:

@@ -7,33 +7,47 @@ import math
 import statistics
 import time
 from collections.abc import Callable
+from functools import partial
+from typing import Self
 
+from ftrain._compat.coordinator import SummaryObservations
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
-from ftrain.launch.common.events import WrittenData
+from ftrain.launch.common.events import Event, WrittenData, WrittenEvent
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.slurm import Allocation
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
+from ftrain.launch.coordinator.features.grace import GraceCheck
+from ftrain.launch.coordinator.features.progress import Progress
+from ftrain.launch.coordinator.features.waits import JobWaits
+from ftrain.launch.coordinator.observations import Observed
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
-CAUSE = "time limit"  # train.sbatch looks for it, as a "stop_cause" in the event log
+# train.sbatch looks for this text, as a "stop_cause" in the event log.
+CAUSE = "time limit"
 _CHECK_EVERY_S = 0.25
 _REFRESH_EVERY_S = 60.0
-_EXIT_S = 10.0  # for the processes to exit, and the batch script to requeue
-_RANKS_EXIT_S = 5.0  # before the save.  A long grace period suggests a large state, and gives more
+# The processes need this long to exit, and the batch script to requeue.
+_EXIT_S = 10.0
+# The ranks exit before the save.  A long grace period suggests a large state, and gives more.
+_RANKS_EXIT_S = 5.0
 _WRITES_KEPT = 3
-_STOP_S_MAX = 3600.0  # a stop that hangs must not hold the nodes for days
+# A stop that hangs must not hold the nodes for days.
+_STOP_S_MAX = 3600.0
 
 
-class TimeLimit:
+class TimeLimit(JobFeature):
     """Does nothing outside Slurm.
 
     Args:
         estimate_s: the write time if no node has reported one; 0 if that is unknown too.
         total_steps: the length of the run, if it is known.
         extend: is told, again and again, how many more seconds the stop under way may take.
+        observed: has the times of the run's newest write and upload.
     """
 
     def __init__(
@@ -47,15 +61,50 @@ class TimeLimit:
         announce: Callable[[Notice], None],
         stop: Callable[[StopRequest], None],
         extend: Callable[[float], None],
+        observed: Observed | None = None,
     ) -> None:
-        self._job, self._machine, self._summary = job, machine, summary
-        self._estimate_s, self._total_steps = estimate_s, total_steps
-        self._announce, self._stop, self._extend = announce, stop, extend
-        self._allocation, self._refreshed_s = Allocation(), -math.inf
-        self._writes_s: dict[VersionId | None, float] = {}  # of the slowest node
-        self._trains_since_s = self._stops_since_s = 0.0
-        if summary.written is not None:
-            self.hear(summary.written.data)
+        self._spec = job
+        self._machine = machine
+        self._observed = observed or SummaryObservations(summary)
+        self._estimate_s = estimate_s
+        self._total_steps = total_steps
+        self._announce = announce
+        self._stop = stop
+        self._extend = extend
+        self._allocation = Allocation()
+        self._refreshed_s = -math.inf
+        # The slowest node's write time, by checkpoint.
+        self._writes_s: dict[VersionId | None, float] = {}
+        self._trains_since_s = 0.0
+        self._stops_since_s = 0.0
+        if (written := self._observed.current.written) is not None:
+            self.hear(written.data)
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Estimate the write time as the interval and the check of the grace period do."""
+        interval = job.features[JobInterval]
+        grace = job.features[GraceCheck]
+        return cls(
+            job.spec,
+            job.machine,
+            job.log.run_summary,
+            estimate_s=lambda: interval.current.write_s or grace.estimate_s,
+            total_steps=lambda: job.features[Progress].total_steps,
+            announce=job.log.announce,
+            stop=partial(job.input, job.machine.receive),
+            extend=partial(_extend_stop, job),
+            observed=job.state.observed,
+        )
+
+    def before_tick(self) -> None:
+        """Tell the machine how much of a stop's grace period to keep for the save."""
+        self._machine.expect_save(self.save_s)
+
+    def on_notice(self, event: Event, node: int) -> None:
+        """Take a write time."""
+        if isinstance(event, WrittenEvent):
+            self.hear(event.data)
 
     def hear(self, written: WrittenData) -> None:
         """A node has written its part of a checkpoint."""
@@ -76,7 +125,8 @@ class TimeLimit:
         if self._machine.hard.stop_cause:
             await self._follow_stop(now_s)
         elif self._trains_since_s:
-            await self._refresh(now_s, at_once=self._due(now_s))  # it may have been extended
+            # The limit is read again before a stop, because it may have been extended.
+            await self._refresh(now_s, at_once=self._due(now_s))
             if self._due(now_s):
                 left = age_text(self._allocation.end_s - now_s)
                 write = age_text(math.ceil(self._write_s()))
@@ -110,38 +160,50 @@ class TimeLimit:
 
     def _saves_steps(self) -> bool:
         has_session = self._machine.phase is Phase.RUNNING and self._machine.counted_step < 0
-        return has_session and self._job.config.checkpoint.enabled
+        return has_session and self._spec.config.checkpoint.enabled
 
     @property
     def save_s(self) -> float:
         """How long any stop needs once its step has ended; 0 if the write time is unknown."""
-        grace_s, write_s = self._job.config.launch.stop_grace_s, self._known_write_s()
+        grace_s = self._spec.config.launch.stop_grace_s
+        write_s = self._known_write_s()
         ranks_exit_s = max(grace_s / 6, min(grace_s / 2, _RANKS_EXIT_S))
         return write_s and ranks_exit_s + 2 * write_s + self._upload_s()
 
     def _known_write_s(self) -> float:
-        if self._writes_s:  # one stall of the file system should not count
+        # The median keeps one stall of the file system from counting.
+        if self._writes_s:
             return statistics.median_high(self._writes_s.values())
         return self._estimate_s()
 
     def _write_s(self) -> float:
-        return self._known_write_s() or self._job.config.launch.stop_grace_s / 2
+        return self._known_write_s() or self._spec.config.launch.stop_grace_s / 2
 
     def _upload_s(self) -> float:
-        config, copied = self._job.config.checkpoint, self._summary.copied
+        config = self._spec.config.checkpoint
+        copied = self._observed.current.copied
         return min(copied.took_s, config.remote_end_s) if copied and config.remote else 0.0
 
     def _lead_s(self) -> float:
         """The time to reserve for a stop.  The write may be slower, or wait for an earlier one."""
         step_s = max((report.step_s for report in self._machine.member_reports()), default=0.0)
-        pause_s = max(self._job.config.launch.stop_grace_s / 2, 2 * step_s)
+        pause_s = max(self._spec.config.launch.stop_grace_s / 2, 2 * step_s)
         return pause_s + 2 * self._write_s() + self._upload_s() + _EXIT_S
 
     def _due(self, now_s: float) -> bool:
-        job, end_s = self._job, self._allocation.end_s
+        job = self._spec
+        end_s = self._allocation.end_s
         if job.election is not None and self._allocation.nodes < job.all_nodes:
-            return False  # its hosts in other allocations can continue
+            # The job's hosts in other allocations can continue.
+            return False
         if self._machine.hard.ending or self._step() >= (self._total_steps() or math.inf):
             return False
         # A short allocation still trains.  An end that has passed was not the real one.
         return 0 < end_s - now_s <= min(self._lead_s(), (end_s - self._trains_since_s) / 2)
+
+
+def _extend_stop(job: JobContext, left_s: float) -> None:
+    job.log.show(job.features[JobWaits].extend_stop(left_s))
+    # After a signal a kill may follow at any time, so only this feature's own stop may take longer.
+    if job.machine.hard.stop_cause == CAUSE:
+        job.machine.extend_stop(left_s)

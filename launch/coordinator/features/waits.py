@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import Self
 
 import msgspec
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
@@ -15,6 +17,8 @@ from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.slurm import STOP_DEADLINE
 from ftrain.launch.common.waits import WaitTracker, wait_text
+from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.steering import TICK_S
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.roster import name_nodes
 from ftrain.recovery.protocol.membership.transitions import Phase
@@ -23,7 +27,8 @@ _SLOW_WRITE_S = 1.0
 _FLEET_LIMIT = "no deadline while there are fewer than fleet.groups_min"
 
 
-class JobWaits:
+@released_attributes
+class JobWaits(JobFeature):
     """The membership machine's waits, and those of the coordinator's own I/O.
 
     Args:
@@ -40,17 +45,26 @@ class JobWaits:
         may_act: Callable[[], bool],
         announce: Callable[[Notice], None],
     ) -> None:
-        self._job, self._machine, self._tick_s = job, machine, tick_s
-        self._state_writes, self._may_act = state_writes, may_act
+        self._spec = job
+        self._machine = machine
+        self._tick_s = tick_s
+        self._state_writes = state_writes
+        self._may_act = may_act
         self._tracker = WaitTracker(lambda event: announce(_notice(event.data)))
         self._stop_deadline_s: float | None = None
         self._extended_s = 0.0
+
+    @classmethod
+    def for_job(cls, job: JobContext) -> Self:
+        """Report the waits of the job's machine."""
+        may_act = job.term.may_act if job.term else lambda: True
+        return cls(job.spec, job.machine, TICK_S, job.state_writes, may_act, job.log.announce)
 
     async def run(self) -> None:
         """Report until cancelled."""
         await self._tracker.follow(self._current)
 
-    def update(self) -> None:
+    def on_phase(self) -> None:
         """Report now, so that the end of a wait comes before the events that follow from it."""
         self._tracker.update(self._current())
 
@@ -61,7 +75,7 @@ class JobWaits:
     def stop_requested(self) -> None:
         """Start the grace period, after which the supervisor that asked ends its launch."""
         if self._stop_deadline_s is None:
-            self._stop_deadline_s = time.monotonic() + self._job.config.launch.stop_grace_s
+            self._stop_deadline_s = time.monotonic() + self._spec.config.launch.stop_grace_s
 
     def extend_stop(self, left_s: float) -> Notice:
         """Slurm leaves a stop this much time; returns the notice that tells the supervisors."""
@@ -81,8 +95,10 @@ class JobWaits:
                 yield stop if left_s < wait.left_s else wait
 
     def _waits(self) -> Iterator[Wait]:
-        config, training = self._job.config, self._machine.phase is Phase.RUNNING
-        if not self._may_act():  # the machine and its timeouts stand still
+        config = self._spec.config
+        training = self._machine.phase is Phase.RUNNING
+        # Without a lease, the machine and its timeouts stand still.
+        if not self._may_act():
             what = f"etcd at {config.store.endpoints}"
             if training:
                 yield Wait("etcd", f"{what}, which checkpoints and restarts need")
@@ -90,7 +106,7 @@ class JobWaits:
                 yield Wait("etcd", what, config.launch.rejoin_timeout_s, "launch.rejoin_timeout_s")
             return
         if self._state_writes.delay_s > _SLOW_WRITE_S and not training:
-            yield Wait("storage", f"the coordinator's state to be written in {self._job.run_dir}")
+            yield Wait("storage", f"the coordinator's state to be written in {self._spec.run_dir}")
         yield from self._machine.waits(self._tick_s)
         if training and (
             nodes := [r.node for r in self._machine.member_reports() if r.awaits_fleet]

@@ -42,9 +42,9 @@ def test_a_lost_peer_is_shown_only_if_nothing_else_has_failed(node_1, expected):
     async def scenario():
         job, _ = running()
         cause = FirstCause(job.machine, SimpleNamespace(show=show, announce=show))
-        cause.follow()
+        cause.on_phase()
         job.say(0, state=STOPPED, failures=(RankFailure(0, "exception", GLOO, 1, "G"),))
-        cause.hear(job.reports[0])
+        cause.on_report(job.reports[0])
         cause.show()
         assert not shown
         if node_1 == "is silent":
@@ -54,9 +54,9 @@ def test_a_lost_peer_is_shown_only_if_nothing_else_has_failed(node_1, expected):
         else:
             failure = RankFailure(1, "exception", "ValueError: bad", 2, "V")
             job.say(1, state=STOPPED, failures=(failure,) * (node_1 == "raises"))
-            cause.hear(job.reports[1])
-        cause.follow()
-        cause.hear(job.reports[0])  # reports repeat their failures
+            cause.on_report(job.reports[1])
+        cause.on_phase()
+        cause.on_report(job.reports[0])  # reports repeat their failures
         cause.show()
 
     asyncio.run(scenario())

@@ -1,0 +1,87 @@
+"""Ends the launch: the last work on the checkpoints, the last line, and the summary."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ftrain.comms.files.background import briefly
+from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
+from ftrain.launch.coordinator.features.publishing import Publishing
+from ftrain.launch.coordinator.features.repair import ReplicaRepair
+from ftrain.launch.coordinator.last_line import last_line
+from ftrain.launch.reporting.incidents import complete_at
+from ftrain.launch.reporting.trainers import trainer_at, trainers_of
+from ftrain.recovery.protocol.membership.effects import EndJob
+from ftrain.recovery.protocol.membership.records import (
+    EXIT_FAILED,
+    EXIT_FORCED,
+    EXIT_SAVED,
+    failure_repeats,
+)
+
+
+class LaunchEnd(JobFeature):
+    """Performs the machine's ``EndJob``.  The supervisors exit when they get its last notice."""
+
+    def effects(self) -> EffectHandlers:
+        """End in a task, because the work on the checkpoints takes time."""
+        return {EndJob: lambda end: self._job.spawn(self._end(end))}
+
+    async def _end(self, end: EndJob) -> None:
+        job = self._job
+        for feature in job.features:
+            feature.before_end()
+        publishing = job.features[Publishing]
+        if end.exit_code != EXIT_FORCED:
+            await publishing.discover_last()
+            await job.features[ReplicaRepair].stored()
+        if end.exit_code in (0, EXIT_SAVED):
+            await publishing.last_sweep()
+        account = job.log.summary.account
+        for report in job.machine.reports:
+            account.step = max(account.step, report.step_max)
+        for feature in job.features:
+            feature.on_end(end)
+        await self._announce(end)
+
+    async def _announce(self, end: EndJob) -> None:
+        job = self._job
+        hard = job.machine.hard
+        account = job.log.summary.account
+        code = end.exit_code
+        text = last_line(
+            job.spec,
+            end,
+            job.log.summary,
+            saved=hard.durable is not None,
+            paused=any(report.updates.paused for report in job.machine.member_reports()),
+            unsound=job.features[ReplicaRepair].note_on(hard.durable),
+        )
+        rows = self._summary_rows()
+        if code != EXIT_FORCED and (lost := await job.directories.end_text(hard.durable)):
+            # After EXIT_SAVED a scheduler would run the job again, although it can't resume.
+            code = EXIT_FAILED
+            text = f"ftrain: {lost}"
+        job.log.announce(Notice("info" if code in (0, EXIT_SAVED) else "error", text, {}))
+        helped = job.spec.asks_for_help and not (end.exit_code or account.step)
+        complete = not (end.exit_code or account.incidents) and complete_at(account)
+        if not (complete or helped):
+            data = {"rows": rows, "counted_step": account.counted_step}
+            job.log.announce(Notice("summary", "summary", data))
+        last = Notice("end", text.removeprefix("ftrain: "), {"exit_code": code})
+        if failure_repeats(hard, job.spec.config.launch.max_restarts):
+            last.data["repeats"] = True
+        await job.log.announce_last(last, job.log.files)
+
+    def _summary_rows(self) -> dict[str, Any]:
+        account = self._job.log.summary.account
+        # The offset is unknown if the ranks were refused or stopped before their restore.
+        if account.step_offset is None:
+            run_dir = Path(self._job.spec.run_dir)
+            if trainer := briefly(lambda: trainer_at(trainers_of(run_dir), account.step), None):
+                account = replace(account, step_offset=trainer.step_offset)
+        return account.rows(time.time(), max(0, self._job.machine.hard.restarts - 1))

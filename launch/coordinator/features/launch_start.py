@@ -1,0 +1,44 @@
+"""Says what a launch starts from, and logs its first step."""
+
+from __future__ import annotations
+
+from ftrain.comms.protocol.messages import Formation, Notice
+from ftrain.launch.common.events import RunningEvent
+from ftrain.launch.coordinator.features.base import JobFeature
+from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
+from ftrain.launch.coordinator.features.own_checkpoints import first_start_notice
+from ftrain.launch.reporting.incidents import begins
+from ftrain.recovery.protocol.membership.transitions import Phase
+
+
+class LaunchStart(JobFeature):
+    """Speaks once in a launch, however often its ranks and its coordinator restart."""
+
+    def on_formation(self, formation: Formation) -> None:
+        """Name the run directory and the state that the first generation restores."""
+        job = self._job
+        if formation.restarts or job.machine.hard.new_starts:
+            return
+        start = begins(formation.restore, job.state.recovery.state.published)
+        if formation.own_checkpoint is not None and formation.restore.version is None:
+            start = "starts from the script's own checkpoint"
+        job.log.announce(Notice("info", f"ftrain: run directory {job.spec.run_dir}; {start}", {}))
+        job.features[JobInterval].give_advice()
+
+    def on_phase(self) -> None:
+        """Log the first step, if every rank has done one and the log does not have it."""
+        job = self._job
+        if job.log.summary.account.running_s:
+            return
+        reports = job.machine.member_reports()
+        # The ranks may have begun, and even failed, while there was no coordinator.
+        stepped = sum(report.phases.stepped_ns > 0 for report in reports)
+        if job.machine.phase is not Phase.RUNNING and stepped != len(job.machine.members):
+            return
+        first_step = min((report.phases.began_step for report in reports), default=0)
+        job.log.write(RunningEvent(launch=job.launch, first_step=first_step))
+        formation = job.machine.hard.formation
+        if formation is None or formation.restarts:
+            return
+        if notice := first_start_notice(formation, reports):
+            job.log.announce(notice)

@@ -1,0 +1,69 @@
+"""Where the coordinator's events and notices go: the event log, its summary and the terminals."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from ftrain.comms.files.background import FileQueue
+from ftrain.comms.job import JobSpec
+from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.common.events import Event, TextEvent, write_event
+from ftrain.launch.common.notifications import EventNotifications, Run
+from ftrain.launch.coordinator.nodes import HostNames
+from ftrain.launch.coordinator.notifier import Notifier
+from ftrain.launch.coordinator.state import ObservationStore
+from ftrain.launch.reporting.summary import SummarizingLog
+
+
+class JobLog(Notifier):
+    """A notifier that writes typed events too, and adds the hosts' names to every text.
+
+    The summaries are for messages only.  A decision reads ``JobState.observed`` instead.
+
+    Attributes:
+        events: the event log.
+        files: the queue of the log's writes, which other small files of the run directory share.
+        run_summary: what the log says about all launches.
+        summary: what it says about this launch.
+        names: the host of each node.
+    """
+
+    def __init__(
+        self, spec: JobSpec, launch: str, events: SummarizingLog, files: FileQueue
+    ) -> None:
+        self._spec = spec
+        self.events = events
+        self.files = files
+        self.run_summary = events.summary
+        self.summary = events.summary.enter_launch(launch, time.time())
+        self.names = HostNames(spec, self.summary)
+        super().__init__(events, launch, self.names.name_notice)
+
+    def forward(self, observed: ObservationStore) -> None:
+        """From now on, give each event to ``observed`` and to the user's notifications."""
+        notifications = EventNotifications(Run.of(self._spec))
+
+        def hear(kind: str, fields: Mapping[str, Any]) -> None:
+            observed.hear(kind, fields)
+            notifications.hear(kind, fields)
+
+        self.events.on_write = hear
+
+    def write(self, event: Event) -> None:
+        """Log an event without showing it."""
+        if isinstance(event, TextEvent):
+            event = msgspec.structs.replace(event, text=self.names.name(event.text))
+        write_event(self.events, event)
+
+    def announce_warning(self, text: str) -> None:
+        """Log and show a warning."""
+        self.announce(Notice("warning", text, {}))
+
+    def warn_about(self, generation: int, texts: Iterable[str]) -> None:
+        """Log and show warnings that concern one generation."""
+        for text in texts:
+            self.announce(Notice("warning", text, {"epoch": generation}))

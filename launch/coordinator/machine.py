@@ -1,0 +1,64 @@
+"""Builds the membership machine from the job's settings and its stored state."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+from ftrain.launch.coordinator.features.base import JobContext
+from ftrain.launch.coordinator.features.progress import Progress
+from ftrain.launch.coordinator.features.rewinds import RewindCheckpoints
+from ftrain.launch.coordinator.steering import (
+    TICK_S,
+    drain_ticks,
+    elastic_policy,
+    quarantine_policy,
+    usable_step_down,
+)
+from ftrain.recovery.protocol.membership.elastic import ElasticMembership
+from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.numerics import NumericsRules
+from ftrain.recovery.protocol.rewind import RunExtent
+from ftrain.runtime.base.patching.catalog import WARM_SPARES
+
+_RESEND_TICKS = 5
+
+
+def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
+    """The machine that continues from ``hard``.  It is built before the job's features."""
+    spec = job.spec
+    config = spec.config
+    recovery = job.state.recovery.state
+    elastic = partial(ElasticMembership, policy=elastic_policy(spec, TICK_S))
+    return (elastic if spec.elastic else Membership)(
+        nodes=spec.nodes,
+        spares=spec.spares,
+        hard=hard,
+        max_restarts=config.launch.max_restarts,
+        lease_ticks=max(1, round(config.detection.node_lease_s / TICK_S)),
+        launch=job.launch,
+        resend_ticks=_RESEND_TICKS,
+        flush_ticks=round(config.checkpoint.stall_timeout_s / TICK_S),
+        full_copies=not config.checkpoint.deduplicate,
+        grace_ticks=round(config.launch.stop_grace_s / TICK_S),
+        save_at_end=config.checkpoint.enabled and config.snapshot.enabled,
+        quarantine=quarantine_policy(config.detection, TICK_S, config.launch.replace_timeout_s),
+        now_ticks=round(time.time() / TICK_S),
+        drain_ticks=drain_ticks(spec, TICK_S),
+        replays=NumericsRules(
+            config.numerics,
+            in_fleet=bool(config.fleet.coordinator),
+            extent=partial(_run_extent, job),
+        ),
+        skips=recovery.skips,
+        rewinds=recovery.rewinds,
+        in_place=config.recovery.in_place,
+        warm_spares=WARM_SPARES.key not in config.launch.disabled_features,
+        tick_s=TICK_S,
+        stepped_down=usable_step_down(job.state.step_down.stored, config),
+    )
+
+
+def _run_extent(job: JobContext) -> RunExtent:
+    return RunExtent(job.features[RewindCheckpoints].oldest, job.features[Progress].total_steps)
