@@ -227,10 +227,11 @@ class ObservationStore:
         self._path = directory / "observations.json"
         self._files = files
         self._queued = False
+        self.current = logged
         self._stored = Observations(logged.launch)
         with suppress(OSError, *BAD_INPUT):
             self._stored = msgspec.json.decode(self._path.read_bytes(), type=Observations)
-        self.current = self._stored.completed_by(logged)
+            self.current = self._stored.completed_by(logged)
         self.retry()
 
     def hear(self, kind: str, fields: Mapping[str, Any]) -> None:
