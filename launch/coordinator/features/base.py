@@ -157,7 +157,7 @@ class JobFeature:
         """The machine has taken an input."""
 
     def on_phase(self) -> None:
-        """That input has changed the machine's phase."""
+        """An input has changed the machine's phase."""
 
     def after_batch(self) -> None:
         """The machine has taken all that the nodes have sent since the previous batch."""
@@ -203,7 +203,7 @@ class JobFeature:
         """The job has ended, and the last work on its checkpoints follows."""
 
     def on_end(self, end: EndJob) -> None:
-        """That work is done, and only the last line and the summary follow."""
+        """The work on the checkpoints is done, and only the last line and the summary follow."""
 
 
 class Features:
