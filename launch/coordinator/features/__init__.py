@@ -7,9 +7,9 @@ To add a feature, subclass ``JobFeature`` in a new module, and name the class in
 
 Starting and saving:
 
-- ``rendezvous.py``: prepares a generation: plan, fence and store.
+- ``rendezvous.py``: prepares a generation: its restore plan, its fence and its TCPStore.
 - ``restores.py``: feeds the restore policy.
-- ``own_checkpoints.py``: chooses the match of ``--resume-from``.
+- ``own_checkpoints.py``: puts the match of ``--resume-from`` into the ``Formation``.
 - ``handovers.py``: plans the save before a stop or a resize.
 - ``publishing.py``: records fences; publishes, discovers and deletes checkpoints.
 - ``checkpoint_timer.py``: asks for the periodic checkpoints.
@@ -28,7 +28,7 @@ Acting on trouble:
 - ``lapses.py``: reports and repairs a tier that falls behind.
 - ``failure_rate.py``: estimates the time between failures.
 - ``rates.py``: measures transfer rates for the planner.
-- ``time_limit.py``: stops before Slurm's time limit.
+- ``time_limit.py``: stops before Slurm's time limit, and extends the grace period.
 - ``leadership.py``: runs the tasks of an elected coordinator.
 - ``state_disk.py``: retries storing the state on a full disk.
 
