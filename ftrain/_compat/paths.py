@@ -132,6 +132,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.protocol.ring.ring": ("comms.fleet.protocol.ring.ring",),
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
+    "recovery.protocol.membership.elastic": ("_compat.elastic_membership",),
     "recovery.protocol.membership.saving": ("_compat.last_version",),
     "comms.host.process": ("comms.host.syscalls", "comms.host.host_memory"),
     "comms.protocol.flush": ("recovery.protocol.membership.flush",),

@@ -413,7 +413,7 @@ class Cluster:
         """A stop has saved the newest snapshot that the nodes in reach can complete."""
         if excused or self.membership is None:
             return
-        roster, options = self.membership._roster, self.options
+        roster, options = self.membership._nodes.roster, self.options
         there = {r.node for r in roster.present() if self._is_as_reported(r)}
         if self.membership._final.handover.done:  # a node may have come back since the plan
             there &= self.survivors

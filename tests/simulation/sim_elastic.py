@@ -13,11 +13,12 @@ from sim_checkers import demand
 from sim_cluster import Cluster, Machines
 from sim_memory import restorable
 from sim_node import SimNode
+from sim_parts import Elastic
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw, draw_steering
 
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.recovery.protocol.membership.effects import Announce, EndJob, Form
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 # Faults after which a snapshot may rightly be given up, or the coordinator may not know of it.
@@ -89,7 +90,7 @@ class ElasticCluster(Cluster):
         if not self.seats or any(self.delivered[kind] for kind in _EXCUSES):
             return
         options = self.options
-        heard = [r for r in self.membership.reports if not self.membership._roster.absence(r.node)]
+        heard = [r for r in self.membership.reports if not self.membership.absence(r.node)]
         current = {r.node for r in heard if self.nodes[r.node].incarnation == r.incarnation}
         found = restorable(self._held(current), options.world_size, sharded=options.sharded)
         newest = max((v for v in found if v.step and self._is_history(v)), default=None)
@@ -126,7 +127,7 @@ class ElasticCluster(Cluster):
             most = max(self.policy.sizes, default=self.limits.nodes)
             if machine.phase is Phase.RUNNING and len(machine.members) == most:
                 return
-            if machine._grows_from > machine._now:  # a full disk has put it off
+            if machine.sizing.growth_is_postponed:  # a full disk has put it off
                 return
             self.tick()
         demand(False, f"the job stays at {machine.members}: {machine.phase}, {machine.reason}")
@@ -154,7 +155,7 @@ def draw_elastic(seed: int) -> tuple[Schedule, ElasticPolicy]:
 
 
 def simulate_elastic(
-    schedule: Schedule, policy: ElasticPolicy, machine: Callable = ElasticMembership
+    schedule: Schedule, policy: ElasticPolicy, machine: Callable = Elastic
 ) -> ElasticCluster:
     """Run a schedule; raises as :func:`sim_cluster.simulate`."""
     cluster = ElasticCluster(schedule, policy, machine)

@@ -16,6 +16,7 @@ from sim_elastic import ElasticCluster, ElasticNode, draw_elastic
 from sim_goal import why_not
 from sim_node import SimRank
 from sim_parking import ParkingCluster, ParkingNode
+from sim_parts import Elastic
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw_steering
 
 from ftrain.comms.protocol.messages import (
@@ -29,7 +30,7 @@ from ftrain.comms.protocol.messages import (
     WarmState,
 )
 from ftrain.recovery.protocol.membership.effects import AbortRanks, Form, Incident, KeepStandby
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
 from ftrain.recovery.protocol.membership.roster import Disconnected
 from ftrain.recovery.protocol.membership.transitions import Phase
 
@@ -391,6 +392,6 @@ def simulate_in_place(schedule: Schedule, elastic: ElasticPolicy | None = None) 
     if elastic is None:
         cluster = InPlaceCluster(schedule, Machines())
     else:
-        cluster = ElasticInPlaceCluster(schedule, elastic, ElasticMembership)
+        cluster = ElasticInPlaceCluster(schedule, elastic, Elastic)
     cluster.run()
     return cluster

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sim_cluster import Machines
+from sim_parts import as_part
 
 from ftrain.checkpoint.protocol.commit import Committed, VersionCommit
 from ftrain.comms.driver import Driver
@@ -22,7 +23,8 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.quorum import Tally
 from ftrain.comms.protocol.ready import Ready
-from ftrain.recovery.protocol.membership import membership as membership_module
+from ftrain.recovery.protocol.membership import director
+from ftrain.recovery.protocol.membership.decisions import Decision, End, GiveUp
 from ftrain.recovery.protocol.membership.directives import Outbox
 from ftrain.recovery.protocol.membership.effects import Form, Obstacle
 from ftrain.recovery.protocol.membership.flush import FlushRound
@@ -31,7 +33,10 @@ from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.node import Phase as NodePhase
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.membership.roster import AT_REST, Roster
-from ftrain.recovery.protocol.membership.transitions import Event
+from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
+from ftrain.recovery.protocol.membership.rules.last_save import LastSave
+from ftrain.recovery.protocol.membership.rules.stops import Stops
+from ftrain.recovery.protocol.membership.transitions import Event, Phase
 from ftrain.recovery.protocol.plan import choose_restore
 
 # ---------------------------------------------------------------- version commit
@@ -132,13 +137,13 @@ class GrantsEpochAgain(Membership):
     """An epoch that came to nothing is granted again."""
 
     def _grant(self) -> None:
-        before = self._hard
+        before = self.hard
         super()._grant()
         if before.epoch and before.formation is None:
-            self._hard = replace(self._hard, epoch=before.epoch)
-            form = self._effects.pop()
+            self._journal.update(epoch=before.epoch)
+            form = self._journal._effects.pop()
             assert isinstance(form, Form)
-            self._effects.append(replace(form, epoch=before.epoch))
+            self._journal.emit(replace(form, epoch=before.epoch))
 
 
 class _Roster(Roster):
@@ -151,9 +156,9 @@ class _Roster(Roster):
 
 
 def _ask_instead(membership: Membership, rest: Callable[[int], bool]) -> None:
-    right = membership._roster
-    membership._roster = _Roster(right.nodes, right.lease_ticks)
-    membership._roster.rest = rest
+    right = membership._nodes.roster
+    membership._nodes.roster = _Roster(right.nodes, right.lease_ticks)
+    membership._nodes.roster.rest = rest
 
 
 class DoesNotWaitForStops(Membership):
@@ -169,25 +174,27 @@ class TrustsOldStops(Membership):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        _ask_instead(self, lambda epoch: Roster.at_rest(self._roster, 0))
+        _ask_instead(self, lambda epoch: Roster.at_rest(self._nodes.roster, 0))
 
 
 class SeatsNotKept(Membership):
     """The nodes with the lowest numbers get the seats, whoever had them."""
 
     def _grant(self) -> None:
-        self._hard = replace(self._hard, seats=())
+        self._journal.update(seats=())
         super()._grant()
 
 
-class ToldLikeMembers(Membership):
+@as_part("_director")
+class ToldLikeMembers(director.Director):
     """A node that lost its seat is told what members are told."""
 
-    def _direct(self) -> None:
-        directives = membership_module.for_spares
-        membership_module.for_spares = lambda directive, *_: directive
-        super()._direct()
-        membership_module.for_spares = directives
+    def due(self, *arguments: Any) -> Any:
+        directives = director.for_spares
+        director.for_spares = lambda directive, *_: directive
+        told = super().due(*arguments)
+        director.for_spares = directives
+        return told
 
 
 class DoesNotWaitForSpares(Membership):
@@ -198,7 +205,7 @@ class DoesNotWaitForSpares(Membership):
         _ask_instead(self, self._members_rest)
 
     def _members_rest(self, epoch: int) -> bool:
-        there = self._roster.present(self.members)
+        there = self._nodes.roster.present(self.members)
         return all(r.state in AT_REST and r.epoch >= epoch for r in there)
 
 
@@ -206,7 +213,7 @@ class DoesNotWaitForPublication(Membership):
     """A new epoch is granted while a version is being published under the old one."""
 
     def _gathering(self) -> None:
-        self._checkpoint.publishing = None
+        self._commit.publishing = None
         super()._gathering()
 
 
@@ -214,7 +221,7 @@ class TakesAnyFormation(Membership):
     """A formation that was made for an older epoch is taken."""
 
     def formed(self, epoch: int, formation: Formation | Obstacle) -> None:
-        super().formed(self._hard.epoch, formation)
+        super().formed(self.hard.epoch, formation)
 
 
 class _OneShot(Outbox):
@@ -227,7 +234,7 @@ class OrdersOnce(Membership):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._outbox = _OneShot(1)
+        self._director._outbox = _OneShot(1)
 
 
 class StopsAtTheLowestBoundary(Membership):
@@ -238,11 +245,11 @@ class StopsAtTheLowestBoundary(Membership):
         self._clock.grace_ticks = 2_000_000  # else it would only take longer
 
     def _pausing(self) -> None:
-        undecided = self._hard.stop_step < 0
+        undecided = self.hard.stop_step < 0
         super()._pausing()
-        if undecided and self._hard.stop_step >= 0:
-            lowest = min(b for r in self._roster.reports() for b in (*r.boundaries, r.step_max))
-            self._hard = replace(self._hard, stop_step=lowest)
+        if undecided and self.hard.stop_step >= 0:
+            lowest = min(b for r in self.reports for b in (*r.boundaries, r.step_max))
+            self._journal.update(stop_step=lowest)
 
 
 class EndsUnsaved(Membership):
@@ -255,12 +262,13 @@ class EndsUnsaved(Membership):
             super()._enter(event, reason)
 
 
-class GivesUpUnsaved(Membership):
+@as_part("_stops")
+class GivesUpUnsaved(Stops):
     """A job that fails again and again ends as it stands, whatever memory holds."""
 
-    def _give_up(self, event: Event | None, exit_code: int, reason: str) -> None:
-        self._hard = replace(self._hard, giving_up=reason)
-        self._end(exit_code, reason)
+    def give_up(self, decision: GiveUp) -> End:
+        self._journal.update(giving_up=decision.reason)
+        return End(decision.exit_code, decision.reason)
 
 
 class CallsItDone(Membership):
@@ -270,14 +278,14 @@ class CallsItDone(Membership):
         super()._end(0 if "every rank is done" in reason else exit_code, reason)
 
 
-class SavesWhatItHeardOf(Membership):
+@as_part("_last_save")
+class SavesWhatItHeardOf(LastSave):
     """The last version is saved only if some node has said by then that one is committed."""
 
-    def _finish(self) -> None:
-        if self._committed.newest is None:
-            self._end(0, "every rank is done")
-        else:
-            super()._finish()
+    def finish(self) -> Decision | None:
+        if self._nodes.committed.newest is None:
+            return End(0, "every rank is done")
+        return super().finish()
 
 
 class CountsTheWithdrawn(Membership):
@@ -293,30 +301,29 @@ class _LaxRound(FlushRound):
         super().hear(replace(report, **same, refused=""))
 
 
-class CountsOldFiles(Membership):
+@as_part("_checkpoints")
+class CountsOldFiles(Checkpoints):
     """Files written under an older fence count."""
 
-    def _aim_at(self, version: VersionId, margin: int = 0, every: int = 0) -> None:
-        super()._aim_at(version, margin, every)
-        nodes = range(self._nodes)
-        self._checkpoint.round = _LaxRound(
-            version, self._hard.epoch, nodes, margin, self._checkpoint._attempts, every
+    def aim_at(self, version: VersionId, margin: int = 0, every: int = 0) -> None:
+        super().aim_at(version, margin, every)
+        nodes = range(self._nodes.size)
+        self.commit.round = _LaxRound(
+            version, self._journal.hard.epoch, nodes, margin, self.commit._attempts, every
         )
-        for report in self._roster.reports():
-            self._checkpoint.round.hear(report)
+        for report in self._nodes.roster.reports():
+            self.commit.round.hear(report)
 
 
-class PublishesOnMajority(Membership):
+@as_part("_checkpoints")
+class PublishesOnMajority(Checkpoints):
     """A manifest is published when most nodes have written their files."""
 
-    def _watch_flush(self) -> None:
-        if (
-            self._checkpoint.round is not None
-            and len(self._checkpoint.round.answered) * 2 > self._nodes
-        ):
-            tally = self._checkpoint.round._tally
-            tally.members = frozenset(self._checkpoint.round.answered)
-        super()._watch_flush()
+    def advance(self, phase: Phase) -> str:
+        if self.commit.round is not None and len(self.commit.round.answered) * 2 > self._nodes.size:
+            tally = self.commit.round._tally
+            tally.members = frozenset(self.commit.round.answered)
+        return super().advance(phase)
 
 
 # ---------------------------------------------------------------- agent

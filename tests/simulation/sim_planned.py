@@ -15,9 +15,10 @@ from sim_cluster import GRACE_TICKS, Cluster, Machines
 from sim_elastic import ElasticCluster
 from sim_goal import why_not
 from sim_in_place import ElasticInPlaceCluster, InPlaceCluster
+from sim_parts import Elastic
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.membership.transitions import Phase
@@ -118,9 +119,7 @@ def _tick(cluster: Cluster, frozen_epoch: int = -1) -> None:
     cluster.tick()
 
 
-def simulate_planned(
-    case: Case, fixed: Callable = Membership, elastic: Callable = ElasticMembership
-) -> int:
+def simulate_planned(case: Case, fixed: Callable = Membership, elastic: Callable = Elastic) -> int:
     """Run a case; returns the steps that it has lost, or raises :class:`Violation`."""
     cluster = _cluster(case, fixed, elastic)
     while cluster.now < case.at - 5:

@@ -9,13 +9,14 @@ import pytest
 from sim_checkers import Violation, demand
 from sim_cluster import GRACE_TICKS
 from sim_goal import why_not
+from sim_parts import Elastic
 from sim_planned import EVENTS, _cluster, _has_recovered, _tick, draw_planned
 from sim_schedule import Fault
 
 from ftrain.comms.protocol.messages import MemoryLevel, NodeMemory
 from ftrain.recovery.protocol.membership import step_down
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership
 from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.rules.memory import MemoryRules
 
 NOISE = ("delay", "replay", "coordinator_dies", "slow_disk", "smp_dies")
 
@@ -27,7 +28,7 @@ def give_up_snapshots(seed):
     noise = Fault(case.at + rng.randrange(1, 40), rng.choice(NOISE), 0, 0, 10, "now")
     options = replace(case.schedule.options, max_restarts=0)
     case = replace(case, schedule=replace(case.schedule, options=options, faults=(noise,)))
-    cluster = _cluster(case, Membership, ElasticMembership)
+    cluster = _cluster(case, Membership, Elastic)
     while cluster.now < case.at:
         _tick(cluster)
     epoch, members = cluster.membership.hard.epoch, cluster.membership.members
@@ -59,8 +60,8 @@ def test_the_job_continues_from_a_checkpoint_of_its_newest_state(seeds):
 
 
 MUTANTS = {
-    "nothing is saved first": (Membership, "_may_free", lambda self: True),
-    "the ranks are never restarted": (Membership, "_end_snapshots", lambda self: False),
+    "nothing is saved first": (MemoryRules, "before_start", lambda self: None),
+    "the ranks are never restarted": (MemoryRules, "end_snapshots", lambda self: None),
     "the kill counts": (step_down, "judge", lambda hard: (hard, False)),
 }
 

@@ -15,7 +15,7 @@ from ftrain.comms.protocol.messages import FailureKind, NodeState
 from ftrain.recovery.protocol.membership import parking, roster
 from ftrain.recovery.protocol.membership.effects import Form
 from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
-from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.moves import Move
 from ftrain.recovery.protocol.membership.parking import InPlace, Parking, SurvivorParking
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
@@ -223,7 +223,7 @@ MUTANTS = {
     "a refusal is ignored": (InPlace, "hear_refusal", lambda *_: "", REFUSAL),
     "a move is forgotten": (InPlace, "lost_move", lambda *_: None, SWAP_AND_NEW_COORDINATOR),
     "an abort is forgotten": (roster, "_place_fault", ignores_parked_nodes, FORGOTTEN_ABORT),
-    "the leaving node donates nothing": (Membership, "_may_donate", lambda *_: False, SWAP),
+    "the leaving node donates nothing": (JobNodes, "may_donate", lambda *_: False, SWAP),
     "a restart has no reason": (Form, "in_place", gives_no_reason, DIFFER),
 }
 

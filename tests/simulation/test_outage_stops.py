@@ -8,12 +8,14 @@ from dataclasses import replace
 import pytest
 from sim_cluster import Cluster, Machines, simulate
 from sim_hardware import FOREVER
+from sim_parts import as_part
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 from sim_shrink import failure
 
 from ftrain.recovery.protocol.handover import plan_handover
-from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.decisions import End
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.rules.handovers import Handovers
 
 
 def draw_outage(seed: int) -> Schedule:
@@ -40,25 +42,26 @@ def test_seeds(seeds):
     assert handovers >= len(seeds) // 4
 
 
-class NeedsEveryNode(Membership):
-    def _hand_over(self):
-        return any(map(self._roster.absence, self.members)) or super()._hand_over()
+@as_part("_handovers")
+class NeedsEveryNode(Handovers):
+    def save(self):
+        return None if any(map(self._nodes.roster.absence, self._nodes.members)) else super().save()
 
 
-class DoesNotWaitForThePublication(Membership):
-    def _saving(self):
-        if self._final.handover.tasks and (flush := self._checkpoint.round):
-            self._end(*self._final.end_saved(self._hard, flush.target.step))
-        else:
-            super()._saving()
+@as_part("_handovers")
+class DoesNotWaitForThePublication(Handovers):
+    def follow(self):
+        if self._final.handover.tasks and (flush := self._checkpoints.commit.round):
+            return End(*self._final.end_saved(self._journal.hard, flush.target.step))
+        return super().follow()
 
 
-class GivesUpWhenAWriterDies(Membership):
-    def _retry_flush(self, why):
+@as_part("_handovers")
+class GivesUpWhenAWriterDies(Handovers):
+    def write_failed(self, why):
         if "was lost" in why:
-            self._end(*self._final.end_unsaved(self._hard, why))
-        else:
-            super()._retry_flush(why)
+            return End(*self._final.end_unsaved(self._journal.hard, why))
+        return super().write_failed(why)
 
 
 def saves_an_older_snapshot(request, durable, bad):
@@ -130,7 +133,7 @@ def test_a_finished_run_waits_for_a_lost_node_only_if_its_end_is_lost_too(sharde
     cluster = story(
         Fault(1, "disk_full", 1, ticks=FOREVER), ticks=1, steps_total=5, sharded=sharded
     )
-    while not (cluster.membership.reports and cluster.membership._all_done()):
+    while not (cluster.membership.reports and cluster.membership._nodes.all_done()):
         cluster.tick()
     cluster._inject(replace(LOST, ticks=60))
     for _ in range(250):

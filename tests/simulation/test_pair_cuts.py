@@ -10,12 +10,15 @@ import pytest
 from sim_cluster import Cluster, Machines
 from sim_cuts import DETOUR_TICKS, STYLES
 from sim_hardware import FOREVER
+from sim_parts import as_part
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 from sim_shrink import failure, shrink
 
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.rules.handovers import Handovers
+from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 LOST_AT = 40
@@ -163,14 +166,16 @@ class NeverProbes(NodeMember):
         return []
 
 
-class NeverSaves(Membership):
-    def _try_to_save(self):
-        return True
+@as_part("_handovers")
+class NeverSaves(Handovers):
+    def try_to_save(self):
+        return None
 
 
-class RestartsAtOnce(Membership):
-    def _links_allow_start(self):
-        return True
+@as_part("_links")
+class RestartsAtOnce(Links):
+    def before_start(self):
+        return None
 
 
 class HidesProgress(NodeMember):

@@ -9,10 +9,12 @@ from sim_checkers import Violation
 from sim_cluster import simulate
 from sim_planned import EVENTS, LONG_STEP_TICKS, draw_planned, simulate_planned, with_rare_snapshots
 
-from ftrain.recovery.protocol.membership import membership, saving
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership
+from ftrain.recovery.protocol.membership import saving
+from ftrain.recovery.protocol.membership.decisions import Restart
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.pause import PauseClock
+from ftrain.recovery.protocol.membership.rules import pauses, resizing
+from ftrain.recovery.protocol.membership.rules.swaps import Swaps
 
 
 def lost_steps(seed):
@@ -35,7 +37,7 @@ def test_all_faults_with_rare_snapshots(seeds):
 
 
 def at_once(self, leaving, fallback):
-    self._begin_swap(leaving, fallback)
+    return Restart(leaving, fallback)
 
 
 def a_sixth(self, members, waited_ticks, *, to_spare):
@@ -43,18 +45,18 @@ def a_sixth(self, members, waited_ticks, *, to_spare):
 
 
 def grows_at_once(self):
-    Membership._running(self)
-    if self._phase == "running" and self._hard.size.growing:
-        self._begin_swap(self._arrivals())
+    if not self._journal.hard.size.growing:
+        return None
+    return Restart(resizing._arrivals(self._newcomers(self._policy), self._nodes.members))
 
 
 # What is replaced, by what, and the seed and step time of a case that shows it.
 MUTANTS = {
-    "a drain does not pause": (Membership, "_pause_to_move", at_once, 1, 0),
-    "a swap does not pause": (Membership, "_pause_to_move", at_once, 2, 0),
-    "an elastic drain does not pause": (ElasticMembership, "_pause_to_move", at_once, 7, 0),
-    "growth does not pause": (ElasticMembership, "_running", grows_at_once, 4, 0),
-    "the snapshot is not awaited": (membership, "has_paused", lambda r: r.pausing, 3, 0),
+    "a drain does not pause": (Swaps, "_pause", at_once, 1, 0),
+    "a swap does not pause": (Swaps, "_pause", at_once, 2, 0),
+    "an elastic drain does not pause": (Swaps, "_pause", at_once, 7, 0),
+    "growth does not pause": (resizing.Resizing, "pause_to_grow", grows_at_once, 4, 0),
+    "the snapshot is not awaited": (pauses, "has_paused", lambda r: r.pausing, 3, 0),
     "a drain waits a sixth": (PauseClock, "for_drain", a_sixth, 1, LONG_STEP_TICKS),
     "a stop waits half": (Membership, "expect_save", lambda *_: None, 0, LONG_STEP_TICKS),
     "a stop never gives up": (PauseClock, "for_stop", lambda *_: 1, 0, 800),

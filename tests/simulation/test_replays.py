@@ -17,6 +17,7 @@ from ftrain.recovery.protocol.membership import membership
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
 from ftrain.recovery.protocol.membership.replay import FailedStep
+from ftrain.recovery.protocol.membership.rules.replays import Replays
 from ftrain.recovery.protocol.plan import choose_restore
 
 # The bad steps, skips_max, and the outcome: exit code, skipped steps, quarantined nodes.
@@ -157,7 +158,7 @@ MUTANTS = {
     "no rewind budget": ("incurable", rewind, "used_budget", lambda *_: 0),
     "useless ranges stay": ("incurable", numerics, "_withdraw", lambda *a: numerics._stop(*a[:4])),
     "skips without going back": ("spike", numerics, "GoingBack", lambda *_: None),
-    "counted as a restart": ("transient", Membership, "_hear_failed_step", lambda *_: False),
+    "counted as a restart": ("transient", Replays, "hear", lambda *_: False),
     "not persisted": ("skipped", membership.MembershipHard, "of_launch", staticmethod(forgetting)),
 }
 

@@ -9,14 +9,19 @@ import pytest
 from sim_checkers import Violation
 from sim_elastic import ElasticCluster, draw_elastic, simulate_elastic
 from sim_hardware import FOREVER
+from sim_parts import Elastic, as_part, as_size_policy
 from sim_schedule import Fault, Options, Schedule
 
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.decisions import Stay
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
+from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.rules.handovers import Handovers
+from ftrain.recovery.protocol.membership.rules.resizing import Resizing
 from ftrain.recovery.protocol.membership.transitions import Event, Phase
 
 
-def run_seeds(seeds, machine=ElasticMembership):
+def run_seeds(seeds, machine=Elastic):
     changes = Counter()
     for seed in seeds:
         try:
@@ -36,7 +41,7 @@ def test_a_few_seeds():
 def test_many_seeds():
     taken = set()
 
-    class Recorded(ElasticMembership):
+    class Recorded(Elastic):
         def _enter(self, event, reason):
             taken.add((self._phase, event))
             super()._enter(event, reason)
@@ -47,28 +52,34 @@ def test_many_seeds():
     assert taken >= {*rows, (Phase.SAVING, Event.SAVED), (Phase.SAVING, Event.REFUSED)}
 
 
-class SkipsTheHandover(ElasticMembership):
-    def _hand_over(self):
-        return self._checkpoint.publishing is None and self._roster.at_rest(self._hard.epoch)
+@as_part("_handovers", Elastic)
+class SkipsTheHandover(Handovers):
+    def save(self):
+        at_rest = self._nodes.roster.at_rest(self._journal.hard.epoch)
+        return None if at_rest and not self._checkpoints.publishing else Stay()
 
 
-class KeepsSnapshotsOfOtherSizes(ElasticMembership):
-    def _of_this_size(self, report):
+@as_part("_nodes", Elastic)
+class KeepsSnapshotsOfOtherSizes(JobNodes):
+    def of_this_size(self, report):
         return report
 
 
-class IgnoresTheMinimum(ElasticMembership):
-    def _limits(self):
-        return 1, super()._limits()[1]
+@as_size_policy
+class IgnoresTheMinimum(ElasticSize):
+    def limits(self, sizes):
+        return 1, super().limits(sizes)[1]
 
 
-class RunsAtAnySize(ElasticMembership):
-    def _size_for(self, nodes):
-        return nodes
+@as_size_policy
+class RunsAtAnySize(ElasticSize):
+    def size_for(self, sizes, nodes):
+        return min(nodes, self.limits(sizes)[1])
 
 
-class NeverGrows(ElasticMembership):
-    def _newcomers(self):
+@as_part("_resizing", Elastic)
+class NeverGrows(Resizing):
+    def _newcomers(self, policy):
         return []
 
 
@@ -91,7 +102,7 @@ def story(*faults, ticks=250, nodes_min=2, timeout_ticks=10**6, sizes=(), **opti
     """Three nodes and these faults, none of which ends by itself."""
     schedule = Schedule(1, Options(nodes=3, save_at_end=True, **options), faults)
     policy = ElasticPolicy(nodes_min=nodes_min, last_call_ticks=5, timeout_ticks=timeout_ticks)
-    return run(ElasticCluster(schedule, replace(policy, sizes=sizes), ElasticMembership), ticks)
+    return run(ElasticCluster(schedule, replace(policy, sizes=sizes), Elastic), ticks)
 
 
 def run(cluster, ticks):

@@ -2,11 +2,13 @@
 
 import pytest
 from sim_cluster import Cluster, Machines, simulate
+from sim_parts import as_part
 from sim_schedule import Fault, Options, Schedule
 from sim_shrink import failure
 
 from ftrain.checkpoint.protocol.commit import VersionCommit
 from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
 
 
 def after_some_checkpoints(kind):
@@ -29,18 +31,20 @@ def deaf_after_a_restart():
 
 
 class NeedsItsOwnFence(Membership):
-    def request_flush(self, every=0, *, kept=False):
-        if getattr(self, "began", False):
-            super().request_flush(every, kept=kept)
+    def __init__(self, **options):
+        super().__init__(**options)
+        self._checkpoints.request = lambda *_, **__: False
 
     def _grant(self):
-        self.began = True
+        vars(self._checkpoints).pop("request", None)
         super()._grant()
 
 
-class WaitsForeverAfterAFullDisk(Membership):
+@as_part("_checkpoints")
+class WaitsForeverAfterAFullDisk(Checkpoints):
     def _discard(self, failed):
-        self._checkpoint.round, self._wait_ticks = None, 10**9
+        self.commit.round = None
+        self._retry.start(10**9)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +63,8 @@ def test_a_job_that_trains_on_without_saving_is_caught(kind, mutant):
     assert "newest checkpoint: step" in said
 
 
-class KeepsFailedFiles(Membership):
+@as_part("_checkpoints")
+class KeepsFailedFiles(Checkpoints):
     def _discard(self, failed):
         pass
 

@@ -8,13 +8,14 @@ from dataclasses import replace
 import pytest
 from sim_cluster import Cluster, Machines, simulate
 from sim_hardware import FOREVER
+from sim_parts import as_part
 from sim_schedule import Fault, Options, Schedule, draw, draw_steering
 from sim_shrink import failure, shrink
 
-from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.membership.roster import Roster
+from ftrain.recovery.protocol.membership.rules.last_save import LastSave
 
 POLICY = QuarantinePolicy(failures_max=2, stop_ticks=30)
 ENDINGS = {
@@ -91,8 +92,9 @@ def test_a_node_that_releases_memory_keeps_its_ranks_and_a_stuck_one_does_not():
 # ---- mutants
 
 
-class NeverSavesEarly(Membership):
-    def _save_early(self):
+@as_part("_last_save")
+class NeverSavesEarly(LastSave):
+    def save_early(self, phase):
         pass
 
 

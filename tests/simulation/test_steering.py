@@ -10,11 +10,13 @@ from dataclasses import replace
 import pytest
 from sim_cluster import Machines, simulate
 from sim_hardware import FOREVER
+from sim_parts import as_part
 from sim_schedule import FAULTY_TICKS, Fault, Options, Schedule, draw_steering
 from sim_shrink import failure, shrink
 
 from ftrain.recovery.protocol.membership import blame
 from ftrain.recovery.protocol.membership.blame import Blame
+from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
@@ -136,7 +138,7 @@ def with_quarantine(**methods):
     class Mutant(Membership):
         def __init__(self, **options):
             super().__init__(**options)
-            self._quarantine.__class__ = type("Wrong", (Quarantine,), methods)
+            self._nodes.quarantine.__class__ = type("Wrong", (Quarantine,), methods)
 
     return Machines(membership=Mutant)
 
@@ -144,19 +146,21 @@ def with_quarantine(**methods):
 class ForgetsQuarantine(Membership):
     def __init__(self, **options):
         super().__init__(**options)
-        self._quarantine.state = replace(self._quarantine.state, nodes=())
-        self._hard = replace(self._hard, quarantine=self._quarantine.state)
-        self._stored = self._hard
+        quarantine = self._nodes.quarantine
+        quarantine.state = replace(quarantine.state, nodes=())
+        self._journal.update(quarantine=quarantine.state)
+        self._journal._stored = self.hard
 
 
-class LeavesAtOnce(Membership):
-    def _may_leave(self, report):
-        return self._drains.asked(report) and report.node not in self.members
+@as_part("_nodes")
+class LeavesAtOnce(JobNodes):
+    def may_leave(self, report):
+        return self.drains.asked(report) and report.node not in self.members
 
 
 class FollowsStaleRequests(Membership):
     def request_swap(self, node, epoch, cause):
-        return super().request_swap(node, self._hard.epoch, cause)
+        return super().request_swap(node, self.hard.epoch, cause)
 
 
 class ChecksBesideRanks(NodeMember):

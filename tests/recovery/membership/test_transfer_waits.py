@@ -32,7 +32,8 @@ from ftrain.launch.cli.commands import main
 from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.waits import WaitTracker, read_waits
 from ftrain.recovery.protocol.membership.effects import Handover
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
+from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.snapshot.protocol.messages import Flushed, FlushProgress, RebuildProgress
 from ftrain.snapshot.protocol.rescue import RescueInventory, RescueResult
@@ -169,7 +170,7 @@ def test_a_login_host_shows_a_transfer_until_its_report_is_old(tmp_path, capsys)
 @pytest.mark.parametrize(("rate", "phase"), [(1, Phase.STARTING), (0, Phase.STOPPING)])
 def test_a_new_node_does_not_interrupt_a_restore_that_advances(rate, phase):
     job, policy = Job(), ElasticPolicy(nodes_min=1, last_call_ticks=3, timeout_ticks=40)
-    job.machine = ElasticMembership(policy=policy, nodes=2, hard=None, **job.options)
+    job.machine = Membership(sizing=ElasticSize(policy, 2), nodes=2, hard=None, **job.options)
     job.say(0)
     job.tick(4)
     job.say(0, epoch=job.form(7), state=STARTING, transfers=(transfer("read", rate=rate),))

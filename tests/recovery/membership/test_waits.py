@@ -20,7 +20,8 @@ from ftrain.launch.cli.commands import main
 from ftrain.launch.common import waits
 from ftrain.launch.common.waits import WaitTracker, read_waits, recorded
 from ftrain.launch.supervisor.waits import HostWaits, waiting
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership, ElasticPolicy
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
+from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.numerics import NumericsRules
@@ -67,7 +68,7 @@ def test_an_elastic_job_names_its_last_call_and_its_minimum():
             Job(),
             ElasticPolicy(nodes_min=nodes_min, last_call_ticks=15, timeout_ticks=40),
         )
-        job.machine = ElasticMembership(policy=policy, nodes=2, hard=None, **job.options)
+        job.machine = Membership(sizing=ElasticSize(policy, 2), nodes=2, hard=None, **job.options)
         job.say(0)
         assert (wait_of(job).key, wait_of(job).left_s) == (key, ticks)
         assert ticks_until_it_ends(job, 0) == pytest.approx(ticks, abs=1)

@@ -1,0 +1,117 @@
+"""The pause with which a drain, a swap, a resize and a stop begin.
+
+The ranks agree on a step boundary and take a snapshot there.  :meth:`Pauses.follow` waits for
+that snapshot, for as long as ``pause.py`` allows.
+"""
+
+from __future__ import annotations
+
+import math
+
+from ftrain.comms.protocol.messages import NodeState
+from ftrain.recovery.protocol.membership.decisions import Decision, Enter, Restart, Stay
+from ftrain.recovery.protocol.membership.job_nodes import JobNodes
+from ftrain.recovery.protocol.membership.journal import Journal
+from ftrain.recovery.protocol.membership.parking import InPlace
+from ftrain.recovery.protocol.membership.pause import PauseClock, has_paused
+from ftrain.recovery.protocol.membership.roster import Trouble
+from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
+from ftrain.recovery.protocol.membership.rules.last_save import LastSave
+from ftrain.recovery.protocol.membership.transitions import Event, Phase
+
+
+class Pauses:
+    """Decides at which step the ranks pause, and when the pause is over.
+
+    In the pause of a drain or a swap, ``hard.leaving`` names the nodes that are to be replaced.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        nodes: JobNodes,
+        clock: PauseClock,
+        in_place: InPlace,
+        checkpoints: Checkpoints,
+        last_save: LastSave,
+    ) -> None:
+        self._journal = journal
+        self._nodes = nodes
+        self._clock = clock
+        self._in_place = in_place
+        self._checkpoints = checkpoints
+        self._last_save = last_save
+
+    def tick(self, phase: Phase) -> None:
+        """One unit of logical time has passed."""
+        if phase is Phase.PAUSING:
+            self._clock.paused_ticks += 1
+
+    def entered(self) -> None:
+        """The phase has changed, so the next pause gets its whole time."""
+        self._clock.paused_ticks = 0
+
+    def call_off(self) -> Enter | None:
+        """Drop a swap whose ranks have come to the end of the script before they could pause."""
+        if not (self._journal.hard.leaving and self._nodes.finished()):
+            return None
+        self._journal.update(leaving=())
+        return Enter(Event.ALL_ENDED, "every rank ended before the swap")
+
+    def follow(self) -> Decision | None:
+        """Agree on a step boundary, and wait until every rank has its snapshot of that step."""
+        hard = self._journal.hard
+        # Here a drain or a swap waits for its snapshot.
+        if hard.leaving and all(map(has_paused, self._nodes.member_reports())):
+            return self._end("the ranks have saved their step")
+        timed_out = self.left_ticks() < 0
+        if timed_out and not self._last_save.lacks_only_exits:
+            self._journal.update(timed_out_at=self._nodes.reached_step)
+            self._in_place.cancel("no step ended in time")
+            return self._end("no step ended in time: saving the newest snapshot")
+        if hard.stop_step < 0:
+            return self._agree_on_step()
+        if hard.leaving:
+            self._checkpoints.follow(Phase.PAUSING)
+            return None
+        # In a stop or a resize, the ranks exit after their snapshot.
+        return self._last_save.after_pause(timed_out=timed_out)
+
+    def left_ticks(self) -> float:
+        """How much longer the pause waits.  A pause that only adds nodes is in no hurry."""
+        nodes = self._nodes
+        hard = self._journal.hard
+        reports = nodes.member_reports()
+        # Without a snapshot to fall back on, nothing is gained by giving up.
+        limited = bool(hard.leaving) or self._last_save.has_fallback
+        if limited and hard.stop_cause:
+            return self._clock.for_stop(reports, nodes.committed.newest)
+        if limited and (waited := nodes.drains.waited(nodes.members)):
+            to_spare = bool(nodes.spares()) and not hard.size.growing
+            return self._clock.for_drain(reports, waited, to_spare=to_spare)
+        if hard.leaving:
+            return self._clock.for_swap(reports, nodes.committed.newest)
+        return math.inf
+
+    def _agree_on_step(self) -> Decision | None:
+        """Once all ranks hold, choose a boundary that none of them has passed."""
+        hard = self._journal.hard
+        reports = self._nodes.member_reports()
+        if not all(report.pausing or report.state is NodeState.DONE for report in reports):
+            return None
+        step = max(boundary for r in reports for boundary in (r.step_max, *r.boundaries))
+        # A swap that would lose only one step does not wait, since a long evaluation may come next.
+        newest = self._nodes.committed.newest
+        recent = newest is not None and newest.epoch == hard.epoch and newest.step >= step - 1
+        if recent and hard.leaving and self._in_place.move is None:
+            return self._end("the newest step is saved")
+        self._journal.update(stop_step=step)
+        return Stay(f"all ranks stop at step {step}")
+
+    def _end(self, reason: str) -> Decision:
+        """Stop the ranks that are left, or keep them for a move in place."""
+        hard = self._journal.hard
+        if hard.ending or not hard.leaving:
+            self._journal.update(leaving=())
+            return Enter(Event.BROKEN, reason)
+        return Restart(Trouble(), self._in_place.fallback, self._in_place.move)

@@ -1,0 +1,85 @@
+"""Decides what a stop request does, and how long a stop and the ranks' exits may take."""
+
+from __future__ import annotations
+
+import math
+
+from ftrain.recovery.protocol.membership.decisions import End, Enter, GiveUp
+from ftrain.recovery.protocol.membership.job_nodes import JobNodes
+from ftrain.recovery.protocol.membership.journal import Journal
+from ftrain.recovery.protocol.membership.pause import PauseClock
+from ftrain.recovery.protocol.membership.phase_waits import STOP_TIMEOUT_KEY
+from ftrain.recovery.protocol.membership.records import EXIT_FORCED
+from ftrain.recovery.protocol.membership.roster import is_at_rest
+from ftrain.recovery.protocol.membership.saving import FinalSave
+from ftrain.recovery.protocol.membership.transitions import Phase
+
+
+class Stops:
+    """Records a stop request, and runs its grace period on ``clock``."""
+
+    def __init__(
+        self, journal: Journal, nodes: JobNodes, clock: PauseClock, final: FinalSave
+    ) -> None:
+        self._journal = journal
+        self._nodes = nodes
+        self._clock = clock
+        self._final = final
+
+    def ask(self, phase: Phase, cause: str) -> End | None:
+        """Record the first request, which the phases then act on.  A forced stop ends the job."""
+        if phase is Phase.FINISHED:
+            return None
+        if cause.startswith("force"):
+            return End(EXIT_FORCED, f"stopped by force: {cause}")
+        if not self._journal.hard.stop_cause:
+            self._journal.update(stop_cause=cause)
+            # The grace period of a draining member has been running since its signal.
+            self._clock.stop_ticks = self._nodes.drains.waited(self._nodes.members)
+        return None
+
+    def give_up(self, decision: GiveUp) -> Enter | End | None:
+        """Have the job end once its newest snapshot is saved, or at once if it saves none."""
+        if not self._final.enabled:
+            return End(decision.exit_code, decision.reason)
+        self._journal.update(giving_up=decision.reason, give_up_code=decision.exit_code)
+        return None if decision.event is None else Enter(decision.event, decision.reason)
+
+    def expect_save(self, save_s: float) -> None:
+        """Keep this much of the grace period for the save."""
+        self._clock.save_ticks = math.ceil(save_s / self._clock.tick_s)
+
+    def extend(self, left_s: float) -> None:
+        """Allow the stop this much more time, even if its grace period ends before."""
+        self._clock.allow(round(left_s / self._clock.tick_s))
+
+    def tick(self, phase: Phase) -> End | None:
+        """Run the grace period.  It also limits the save of a job that has given up."""
+        hard = self._journal.hard
+        ending = phase is Phase.PAUSING or (hard.giving_up and hard.ended < 0)
+        if not (ending and hard.stop_cause):
+            return None
+        self._clock.stop_ticks += 1
+        if self._clock.left_ticks < 0 and hard.giving_up:
+            why = "what memory holds could not be saved within launch.stop_grace_s"
+            return End(*self._final.end_unsaved(hard, why))
+        return None
+
+    def exit_timeout(self) -> tuple[int, str]:
+        """The ticks that killed ranks have to exit, and the setting that gives them."""
+        timeout = (self._nodes.quarantine.policy.stop_ticks, STOP_TIMEOUT_KEY)
+        if not self._journal.hard.ending:
+            return timeout
+        # The last save needs the rest of the grace period.
+        return min(timeout, (self._clock.kill_ticks, "launch.stop_grace_s"))
+
+    def watch_exits(self, phase: Phase, *, parking: bool) -> None:
+        """Once per tick: quarantine the nodes whose killed ranks don't exit in time."""
+        hard = self._journal.hard
+        killing = phase in (Phase.STOPPING, Phase.GATHERING) and not parking
+        told = self._nodes.roster.present() if killing else ()
+        # An ending job does not wait for ranks that can't write any more.
+        awaited = (r for r in told if not (hard.ending and r.exiting_epoch >= hard.epoch))
+        alive = [report.node for report in awaited if not is_at_rest(report, hard.epoch)]
+        ticks_max, _ = self.exit_timeout()
+        self._nodes.quarantine.watch_stops(alive, ticks_max)
