@@ -4,7 +4,7 @@ A node that needs other nodes' snapshots reports the snapshot managers that don'
 its ranks train.  Such a link is **suspect** if the coordinator still hears both nodes.  It is
 **cut** once it has been suspect for :data:`CUT_S`, in which the node's restore has not advanced.
 
-This is a part of :class:`Membership`.  Nothing is persisted: a new coordinator measures again.
+``rules/links.py`` acts on them.  Nothing is persisted: a new coordinator measures again.
 """
 
 from __future__ import annotations

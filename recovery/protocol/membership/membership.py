@@ -106,6 +106,7 @@ class Membership:
     every other (the modification time of job.json serves).  Of another launch's ``hard``, only the
     generation and the newest checkpoint count, with ``skips``, ``rewinds`` and ``stepped_down``.
     ``now_ticks`` is the time of this process's start, on a clock that they all share.
+    With ``drain_ticks`` >= 0, SIGTERM at a node asks for its replacement after that delay.
 
     It sends a :class:`Directive` to node numbers, and its effects are in ``effects.py``.
     """
@@ -168,7 +169,7 @@ class Membership:
         replays: ReplayRules | None,
         sizing: SizePolicy | None,
     ) -> None:
-        """Each rule gets the state and the earlier rules that it needs, and never the machine."""
+        """Give each rule the state and the earlier rules that it needs, but not this machine."""
         job = (self._journal, self._nodes)
         final = self._final
         in_place = self._in_place

@@ -10,7 +10,6 @@ from ftrain.recovery.protocol.membership import phase_waits
 from ftrain.recovery.protocol.membership.decisions import Awaited, Stay
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
-from ftrain.recovery.protocol.membership.pause import has_paused
 from ftrain.recovery.protocol.membership.roster import name_nodes
 from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
 from ftrain.recovery.protocol.membership.rules.links import Links
@@ -106,8 +105,7 @@ class Status:
         left_s = self._pauses.left_ticks() * tick_s
         if not self._journal.hard.leaving:
             return phase_waits.for_pause(self._not_done(), left_s)
-        busy = [report.node for report in self._nodes.member_reports() if not has_paused(report)]
-        return phase_waits.for_pause(busy, left_s, exits=False)
+        return phase_waits.for_pause(self._pauses.without_snapshot(), left_s, exits=False)
 
     def _for_end(self, tick_s: float) -> Wait | None:
         """The last checkpoint, or the nodes whose script still runs while others' has ended."""

@@ -62,7 +62,7 @@ class Pauses:
         """Agree on a step boundary, and wait until every rank has its snapshot of that step."""
         hard = self._journal.hard
         # Here a drain or a swap waits for its snapshot.
-        if hard.leaving and all(map(has_paused, self._nodes.member_reports())):
+        if hard.leaving and not self.without_snapshot():
             return self._end("the ranks have saved their step")
         timed_out = self.left_ticks() < 0
         if timed_out and not self._last_save.lacks_only_exits:
@@ -76,6 +76,10 @@ class Pauses:
             return None
         # In a stop or a resize, the ranks exit after their snapshot.
         return self._last_save.after_pause(timed_out=timed_out)
+
+    def without_snapshot(self) -> list[int]:
+        """The members whose snapshot a drain or a swap still waits for."""
+        return [report.node for report in self._nodes.member_reports() if not has_paused(report)]
 
     def left_ticks(self) -> float:
         """How much longer the pause waits.  A pause that only adds nodes is in no hurry."""

@@ -54,7 +54,7 @@ class Stops:
         self._clock.allow(round(left_s / self._clock.tick_s))
 
     def tick(self, phase: Phase) -> End | None:
-        """Run the grace period.  It also limits the save of a job that has given up."""
+        """Run the grace period.  A job that has given up has one only after a stop request."""
         hard = self._journal.hard
         ending = phase is Phase.PAUSING or (hard.giving_up and hard.ended < 0)
         if not (ending and hard.stop_cause):
