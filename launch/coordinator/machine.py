@@ -15,7 +15,7 @@ from ftrain.launch.coordinator.steering import (
     quarantine_policy,
     usable_step_down,
 )
-from ftrain.recovery.protocol.membership.elastic import ElasticMembership
+from ftrain.recovery.protocol.membership.elastic import ElasticSize
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.numerics import NumericsRules
@@ -30,8 +30,8 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
     spec = job.spec
     config = spec.config
     recovery = job.state.recovery.state
-    elastic = partial(ElasticMembership, policy=elastic_policy(spec, TICK_S))
-    return (elastic if spec.elastic else Membership)(
+    sizing = ElasticSize(elastic_policy(spec, TICK_S), spec.nodes) if spec.elastic else None
+    return Membership(
         nodes=spec.nodes,
         spares=spec.spares,
         hard=hard,
@@ -57,6 +57,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         warm_spares=WARM_SPARES.key not in config.launch.disabled_features,
         tick_s=TICK_S,
         stepped_down=usable_step_down(job.state.step_down.stored, config),
+        sizing=sizing,
     )
 
 
