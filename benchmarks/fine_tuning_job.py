@@ -64,7 +64,8 @@ class Meter:
         self.session = session
         self.snapshot = True
         self._boundary_s = 0.0
-        capture = session._lifecycle._capture  # no public call skips single snapshots
+        snapshots = session._lifecycle.snapshots
+        capture = snapshots._capture  # no public call skips single snapshots
 
         def gated(*arguments: Any) -> None:
             began = time.thread_time()
@@ -72,7 +73,7 @@ class Meter:
                 capture(*arguments)
             self._boundary_s += time.thread_time() - began
 
-        session._lifecycle._capture = gated  # type: ignore[method-assign]
+        snapshots._capture = gated  # type: ignore[method-assign]
 
     def usage(self) -> dict[str, float]:
         """Everything counted so far."""

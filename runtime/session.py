@@ -48,10 +48,11 @@ from ftrain.runtime.step.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.step.batch import Batch
 from ftrain.runtime.step.epochs import EpochLoop
 from ftrain.runtime.step.generation import note, unsaved
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import StepLifecycle
 from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head, passes_through
 from ftrain.runtime.step.shared_steps import SharedSteps
 from ftrain.runtime.step.skipped.dry_runs import unfinished
+from ftrain.runtime.step.status import Stage
 
 __all__ = ["Session", "linger", "unsaved"]
 
@@ -207,7 +208,7 @@ class Session:
         self._check_loop_can_start("steps")
         self._iterating, exits = True, LoopExits()
         head = loop_head()
-        lifecycle.configure_loop(
+        lifecycle.loop.configure(
             on_stop=self._exit,
             on_update=exits.updating,
             may_end_late=lambda: exits.before_update or self._data_may_end(),
@@ -637,7 +638,7 @@ def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:
 
 def driven(session: Session) -> StepLifecycle:
     """The lifecycle, for a framework's loop to drive.  A stop request then raises SystemExit."""
-    session._lifecycle.configure_loop(on_stop=session._exit)
+    session._lifecycle.loop.configure(on_stop=session._exit)
     return session._lifecycle
 
 

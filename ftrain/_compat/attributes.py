@@ -17,7 +17,34 @@ ATTRIBUTES: dict[str, dict[str, str]] = {
     "JobWaits": {"update": "on_phase"},
     "ProtectionCosts": {"hear": "on_report"},
     # runtime/step/
-    "StepLifecycle": {},
+    "StepLifecycle": {
+        "keeper": "generation.backend",
+        "records": "generation.records",
+        "unsaved_names": "run.unsaved_names",
+        "configure_loop": "loop.configure",
+        "on_stop": "loop.on_stop",
+        "on_update": "loop.on_update",
+        "may_end_late": "loop.may_end_late",
+        "enters_skips": "loop.enters_skips",
+        "overlap_closures": "loop.overlap_closures",
+        "roll_back": "guard.roll_back",
+        "check_state": "guard.check_state",
+        "idle": "_status.idle",
+        "flush_records": "_recorder.flushes",
+        "bookkeeping": "_timer.durations",
+    },
+    "Rollback": {
+        "vetoes": "obstacles.vetoes",
+        "in_loop": "obstacles.in_loop",
+        "warming_up": "obstacles.warming_up",
+        "step_ended": "obstacles.step_ended",
+        "known_obstacle": "obstacles.known",
+        "position_read": "replacement.position_read",
+        "before_step": "replacement.before_step",
+        "join": "replacement.join",
+        "first_environment": "replacement.first_environment",
+        "restoring": "replacement.restoring",
+    },
 }
 
 

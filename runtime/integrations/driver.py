@@ -47,8 +47,9 @@ from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.step.accumulation import accumulation_of
 from ftrain.runtime.step.epochs import Rewind
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import StepLifecycle
 from ftrain.runtime.step.loop_end import LoopEnd
+from ftrain.runtime.step.status import Stage
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
 _STEPS_KEPT = 16  # a non-finite update is found a few steps later at most
@@ -241,7 +242,7 @@ class StepDriver:
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
-        lifecycle.configure_loop(enters_skips=True, may_end_late=self._may_end_late)
+        lifecycle.loop.configure(enters_skips=True, may_end_late=self._may_end_late)
         if notice := lifecycle.run.training.end_set_up():  # the trainer's hooks are training
             lifecycle.warn(notice)
         lifecycle.skips.batches_of = self._batches_of
@@ -573,7 +574,7 @@ class StepDriver:
         with lifecycle.rollback.outside_loop() if lifecycle is not None else nullcontext():
             if lifecycle is not None and self._checked != lifecycle.optimizer_steps:
                 self._checked = lifecycle.optimizer_steps
-                lifecycle.check_state()
+                lifecycle.guard.check_state()
             if self.group is not None:
                 self.group.before_using_weights()
             return call(*arguments, **named)

@@ -182,7 +182,7 @@ class LightningAdapter:
         )
         if (limit := driver.moved_limit) is not None:
             trainer.fit_loop.epoch_loop.max_steps = limit
-        driver.lifecycle.configure_loop(overlap_closures=True)
+        driver.lifecycle.loop.configure(overlap_closures=True)
         driver.next_step = partial(self._next_step, callbacks_of(trainer, "ModelCheckpoint"))
         hook = getattr(trainer.lightning_module.on_train_batch_start, "__qualname__", "")
         driver.ends_in_steps = hook != "ModelHooks.on_train_batch_start"  # it may return -1

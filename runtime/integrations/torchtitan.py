@@ -18,7 +18,8 @@ from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.session import driven
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.runtime.step.status import Stage
 
 # The objects in torchtitan's checkpoints that the Session gets in another form.
 _OWN_STATES = frozenset({"model", "optimizer", "lr_scheduler", "train_state", "dataloader", "ema"})
@@ -90,7 +91,7 @@ class TitanAdapter:
         self._lifecycle = lifecycle = driven(session)
         # A step ends early only if the data runs out, and the default loader repeats its data.
         repeats = getattr(getattr(self._trainer.config, "dataloader", None), "repeat", False)
-        lifecycle.configure_loop(enters_skips=True, may_end_late=lambda: not repeats)
+        lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: not repeats)
         lifecycle.skips.batches_of = lambda step: self._microbatches
         if lifecycle.run.random is None:  # a new run, or imported weights
             lifecycle.start_counting_at(engine.state_dict()["step"])

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ftrain.comms.monitoring.telemetry import Word
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.runtime.step.status import Stage
 
 _EVALUATION = "the trainer's evaluation"
 _CHECKPOINT = "the trainer's checkpoint"

@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.state.data.wrapped import WrappedPosition, samplers_of
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.runtime.step.status import Stage
 
 KEY = "launch.global_accumulation"
 

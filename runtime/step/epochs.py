@@ -23,9 +23,10 @@ from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState, write_counts
 from ftrain.runtime.state.user_state import remember
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle, no_batch
+from ftrain.runtime.step.lifecycle import StepLifecycle, no_batch
 from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head
 from ftrain.runtime.step.loop_marks import Mark
+from ftrain.runtime.step.status import Stage
 
 _BETWEEN_EPOCHS = "ftrain: between epochs"  # as a name of long work
 

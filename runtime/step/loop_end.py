@@ -20,6 +20,8 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any
 
+import torch.distributed as dist
+
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
@@ -30,9 +32,10 @@ from ftrain.runtime.state.run_state import Boundary
 from ftrain.runtime.state.values.samples import Sample
 from ftrain.runtime.step.backends.standalone import StandaloneBackend
 from ftrain.runtime.step.generation import note
-from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.step.lifecycle import StepLifecycle
 from ftrain.runtime.step.loop_marks import LoopMarks, Mark
 from ftrain.runtime.step.protocol.boundaries import Boundaries
+from ftrain.runtime.step.status import Stage
 
 _UPDATES_COMPARED = 2  # before the last; one alone may have ended an epoch
 Place = tuple[CodeType, int] | None  # a loop's function, and the instruction that it was at
@@ -173,10 +176,10 @@ class LoopEnd:
                 self._warn(self._missing_steps())
                 self._run.left = self._mark(reason)
                 lifecycle.end_step(before_snapshot)
-            if lifecycle.has_unsaved_update and self._all_ranks_are_at(self._run.step):
+            if lifecycle.snapshots.has_unsaved_update and self._all_ranks_are_at(self._run.step):
                 lifecycle.break_off()
             lifecycle.abandon_step()
-            lifecycle.serve_save_request()
+            lifecycle.snapshots.serve_save_request()
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
@@ -185,7 +188,7 @@ class LoopEnd:
             yield
             self._lifecycle.rollback.leave()
         except Exception as error:  # Python would ignore it while a generator is being closed
-            if (link := launcher()) is not None and self._lifecycle.has_process_group:
+            if (link := launcher()) is not None and self._has_process_group():
                 link.fail(error)
             note(f"step {self._run.step} is not saved: {error}")
         finally:
@@ -203,12 +206,13 @@ class LoopEnd:
         if self._current_aside() or (reason is _Reason.EXCEPTION and lifecycle.strategy.connected):
             return
         run.left = self._mark(reason)
+        after_update = lifecycle.updated and lifecycle.in_step_body
         with suppress(Exception):  # the GPU may have failed, and that error is on its way
             self._aside = _Aside(
                 reason,
                 place,
                 (run.step, lifecycle.optimizer_steps),
-                lifecycle.set_aside(),
+                lifecycle.snapshots.set_aside(after_update=after_update),
                 self._sample_weights(),
                 self._missing_steps(),
             )
@@ -222,7 +226,7 @@ class LoopEnd:
         boundary = aside.boundaries.pending
         changed = aside.weights.of() != self._sample_weights().of()
         if boundary is not None and (changed or boundary.written()):
-            self._lifecycle.drop_boundary()
+            self._lifecycle.snapshots.drop_boundary()
             if boundary.step > self._lifecycle.generation.page[Word.KEPT_STEP]:
                 note(
                     f"step {boundary.step} is not saved, because the script has changed the "
@@ -239,6 +243,10 @@ class LoopEnd:
     def _sample_weights(self) -> Sample:
         return Sample(self._run.training.named_parameters().values())
 
+    def _has_process_group(self) -> bool:
+        """Whether this rank is alone, or has not destroyed the default process group."""
+        return self._run.training.world_size == 1 or dist.is_initialized()
+
     def _all_ranks_are_at(self, step: int) -> bool:
         """Without snapshots, saving is a collective.  ``join()`` has its own agreement."""
         lifecycle = self._lifecycle
@@ -246,9 +254,10 @@ class LoopEnd:
         if not isinstance(backend, StandaloneBackend) or self._run.ddp.joining:
             return True
         with lifecycle.in_phase(Phase.UNTRACKED):
-            agreed = lifecycle.has_process_group and backend.all_ranks_are_at(step)
+            agreed = self._has_process_group() and backend.all_ranks_are_at(step)
         if not agreed:
-            lifecycle.drop_boundary()  # or closing the Session would try again, alone
+            # Otherwise closing the Session would try again, alone.
+            lifecycle.snapshots.drop_boundary()
             lifecycle.warn(
                 f"step {step} is not saved: all ranks have to leave the loop at the same step, "
                 "within launch.stop_grace_s, and before destroy_process_group()"

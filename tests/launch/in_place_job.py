@@ -67,7 +67,9 @@ def disturb(step):
     if RANK in fault["ranks"]:
         for parameter in parameters():
             parameter.add_(1.0)
-        session._lifecycle.roll_back(NumericsError("the state is damaged", "non_finite", step))
+        session._lifecycle.guard.roll_back(
+            NumericsError("the state is damaged", "non_finite", step)
+        )
     return then == "break"
 
 

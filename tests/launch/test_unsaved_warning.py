@@ -13,7 +13,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 upcoming, updates = torch.randn(8, 4), 0
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps={steps})
-known = sorted(session._lifecycle.unsaved_names)
+known = sorted(session._lifecycle.run.unsaved_names)
 for step, _ in session.steps():
     if (rank, step) == (1, 8) and not os.path.exists("killed"):
         open("killed", "w").close()

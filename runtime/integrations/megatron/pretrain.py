@@ -135,7 +135,7 @@ class PretrainAdapter:
         lifecycle.skips.batches_of = lambda step: self._megatron.get_num_microbatches()
         # Megatron exits at the top of its loop when the batch size changes.
         ends_late = bool(settings.step_batch_size_schedule or settings.iterations_to_skip)
-        lifecycle.configure_loop(enters_skips=True, may_end_late=lambda: ends_late)
+        lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: ends_late)
         if lifecycle.run.random is None:  # a new run counts on from Megatron's own checkpoint
             lifecycle.start_counting_at(state.iteration)
         else:
@@ -184,7 +184,7 @@ class PretrainAdapter:
         else:
             losses, _, _, rejected, *_ = result = original(step_function, data, *rest, **named)
             if rejected and lifecycle.generation.environment.config.numerics.enabled:
-                lifecycle.roll_back(self._rejection())
+                lifecycle.guard.roll_back(self._rejection())
             if losses:  # only the last stage has them
                 lifecycle.logged["loss"] = losses.get("lm loss", next(iter(losses.values())))
         self._after_update.enter_context(lifecycle.in_phase(Phase.DECLARED))
@@ -215,11 +215,11 @@ class PretrainAdapter:
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=call is not None)
 
     def _evaluate(self, original: _Call, *arguments: Any, **named: Any) -> Any:
-        self._lifecycle.check_state()
+        self._lifecycle.guard.check_state()
         return trainer_work.evaluate(self._lifecycle, partial(original, *arguments, **named))
 
     def _save(self, original: _Call, *arguments: Any, **named: Any) -> Any:
-        self._lifecycle.check_state()
+        self._lifecycle.guard.check_state()
         return trainer_work.save(self._lifecycle, partial(original, *arguments, **named))
 
     def _end_iteration(self, original: _Call, *arguments: Any, **named: Any) -> bool:

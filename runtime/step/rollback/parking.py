@@ -15,9 +15,9 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
-from operator import attrgetter
 from typing import Any, Protocol
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.monitoring.telemetry import Word
@@ -44,16 +44,7 @@ class RollbackControl(ObservedSteps, Protocol):
     def keep_update(self) -> None: ...
 
 
-def _members(part: str, names: str) -> Iterator[property]:
-    """Properties that read and assign these members of the attribute ``part``."""
-    for name in names.split():
-
-        def assign(owner: object, value: object, name: str = name) -> None:
-            setattr(getattr(owner, part), name, value)
-
-        yield property(attrgetter(f"{part}.{name}"), assign)
-
-
+@released_attributes
 class Rollback:
     """A rank's part in a rollback in place.  ``obstacle()`` decides whether it can take part."""
 
@@ -63,12 +54,6 @@ class Rollback:
         self._in_place, self._held = in_place is not None, HeldValue(None)
         self.obstacles = Obstacles(lifecycle, can_regroup=self._in_place)
         self.replacement = Replacement(lifecycle, self.obstacles, in_place)
-
-    # Released members, which now belong to the two parts.
-    vetoes, in_loop, warming_up = _members("obstacles", "vetoes in_loop warming_up")
-    step_ended, known_obstacle = _members("obstacles", "step_ended known")
-    position_read, before_step, join = _members("replacement", "position_read before_step join")
-    first_environment, restoring = _members("replacement", "first_environment restoring")
 
     def obstacle(self, *, regroup: bool = False) -> str:
         """Why a rollback in this process would not be exact, or ""; see :meth:`Obstacles.find`."""

@@ -438,7 +438,7 @@ def test_it_looks_at_the_first_updates_only(run, monkeypatch):
     body = loop("n = 1", "if step % 2 == 0:\n    continue\nn += 1\nscale /= n")
     found, _, _ = run(HEAD + body)
     assert steps == [0, 2, 4, 6, 8]
-    assert found["session"]._lifecycle.unsaved_names == ["n"]
+    assert found["session"]._lifecycle.run.unsaved_names == ["n"]
 
 
 def test_a_failed_check_is_reported_and_training_goes_on(run, monkeypatch):

@@ -38,7 +38,7 @@ def launched(tmp_path, monkeypatch):
 def test_a_loop_of_the_scripts_own_gets_the_error(launched, capsys):
     session, _ = launched(torch.nn.Linear(1, 1), range(4))
     with session, pytest.raises(NumericsError):
-        session._lifecycle.roll_back(NumericsError("bad", "non_finite", 0))
+        session._lifecycle.guard.roll_back(NumericsError("bad", "non_finite", 0))
     assert "not in a loop over session.steps()" in capsys.readouterr().err
 
 
@@ -47,7 +47,7 @@ def test_streams_vetoes_and_unsaved_changes_are_obstacles(launched, stream):
     model = torch.nn.Linear(1, 1)
     session, optimizer = launched(model, (n for n in range(4)) if stream else range(4))
     rollback, earliest = session._lifecycle.rollback, session.state.setdefault("earliest", [])
-    rollback.vetoes.append(lambda: "a veto" if session.step == 2 else "")
+    rollback.obstacles.vetoes.append(lambda: "a veto" if session.step == 2 else "")
     with session:
         for step, _ in session.steps():
             own = "a veto" if step == 2 else ""

@@ -1,0 +1,59 @@
+"""Where a rank is in its training loop.
+
+::
+
+    NEW ─ start ─► BETWEEN_STEPS ─ begin_step ─► IN_STEP ─ end_step ─► BETWEEN_STEPS
+                   BETWEEN_STEPS ─ finish ─► FINISHED        any ─ stop request ─► STOPPED
+    any ─ close_generation ─► STOPPED ─ open_generation ─► NEW
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+
+class Stage(Enum):
+    """Where the training loop is."""
+
+    NEW = auto()
+    BETWEEN_STEPS = auto()
+    IN_STEP = auto()
+    FINISHED = auto()
+    STOPPED = auto()
+
+
+@dataclass(slots=True)
+class StepStatus:
+    """The stage, and how steps count at present.  The lifecycle writes it, and its parts read it.
+
+    Args:
+        generation_open: the generation's backend and records can be used.
+        steps_done: the steps of this generation that were counted and not left out.
+        left_out: the current or newest step trains on nothing, because it is skipped or ``idle``.
+        idle: only this replica group leaves that step out, because it is slower than others.
+        discarding: steps are neither counted nor saved, until the next generation.
+        in_lockstep: all ranks take the same steps, so their snapshots are consistent.
+    """
+
+    stage: Stage = Stage.STOPPED
+    generation_open: bool = False
+    steps_done: int = 0
+    left_out: bool = False
+    idle: bool = False
+    discarding: bool = False
+    in_lockstep: bool = True
+
+    def reset(self) -> None:
+        """A generation begins.  Its stage is STOPPED until the state is restored."""
+        self.stage = Stage.STOPPED
+        self.steps_done = 0
+        self.left_out = False
+        self.idle = False
+        self.discarding = False
+        self.in_lockstep = True
+
+    @property
+    def skipping(self) -> bool:
+        """Whether a step is open, and is left out."""
+        return self.left_out and self.stage is Stage.IN_STEP
