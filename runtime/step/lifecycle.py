@@ -477,7 +477,7 @@ class StepLifecycle:
             self._status.stage = Stage.BETWEEN_STEPS
             self.batch = None
 
-    # ---- saving out of turn
+    # ---- snapshots that are not due
 
     def request_checkpoint(self) -> None:
         """Have one of the next boundaries written to disk."""

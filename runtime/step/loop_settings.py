@@ -11,7 +11,7 @@ def unknown_loop() -> bool:
 
 
 class LoopSettings:
-    """A loop's callbacks and habits, which outlive a generation; :meth:`configure` lists them."""
+    """A loop's callbacks and flags, which outlive a generation; :meth:`configure` lists them."""
 
     def __init__(self) -> None:
         self.enters_skips = False

@@ -1,7 +1,7 @@
 """Decides which step boundaries are described and saved, and starts their snapshots.
 
 The backend knows when a snapshot is due, and ``protocol/boundaries.py`` tracks which boundary can
-still be saved.  This module decides between them, in two situations:
+still be saved.  This module uses both, in two situations:
 
 - At each boundary, ``at_boundary`` takes a snapshot that is due.  Otherwise it describes the
   boundary in advance if the loop may need it later, or else does nothing.
@@ -97,7 +97,7 @@ class SnapshotTaker:
             self.backend.expect(self._run.training.expected())
 
     def start_restored_run(self) -> None:
-        """Snapshot the restored state, if no snapshot of this replica group may have it yet."""
+        """Snapshot the restored state, in the cases where it may have no snapshot yet."""
         if self._generation.rebuilds:
             # A rebuilt pipeline stage counts as lost until it has a snapshot.
             self._capture(force=True)

@@ -48,7 +48,7 @@ class Announcer:
 
     def set_phase(self, phase: Phase) -> None:
         """Show the watchdog what this rank does from now on."""
-        # In these phases the watchdog compares the ranks' step numbers, which differ out of step.
+        # In these phases the watchdog would compare the step numbers of ranks that are uneven.
         if not self._status.in_lockstep and phase in (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY):
             phase = Phase.UNTRACKED
         self._generation.page.set_phase(phase, time.monotonic_ns())

@@ -251,7 +251,8 @@ def test_a_step_that_the_loss_scaler_skips_is_an_update():
 def test_a_graphed_step_has_an_update_unless_it_is_left_out():
     one = Hooked()
     one.hooks.graphed = True
-    for one.status.left_out in (False, True):
+    for left_out in (False, True):
+        one.status.left_out = left_out
         one.hooks.step_began()
         one.hooks.count_update()
     assert one.run.updates == 1
@@ -327,7 +328,7 @@ def test_a_warning_is_shown_once_and_on_rank_0(capsys):
     assert capsys.readouterr().err == "ftrain: text\n"
 
 
-def test_a_loop_that_was_left_loses_its_callbacks_and_keeps_its_habits():
+def test_a_loop_that_was_left_loses_its_callbacks_and_keeps_its_flags():
     loop = LoopSettings()
     loop.configure(on_stop=print, may_end_late=bool, enters_skips=True)
     loop.configure(overlap_closures=True)
