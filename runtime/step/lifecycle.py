@@ -49,7 +49,15 @@ from ftrain.runtime.step.rollback.parking import Rollback
 from ftrain.runtime.step.rollback.replacement import RankReplacement
 from ftrain.runtime.step.skipped.dry_runs import DryRuns
 from ftrain.runtime.step.snapshot_taker import SnapshotTaker
-from ftrain.runtime.step.status import Stage, StepStatus
+from ftrain.runtime.step.status import (
+    BETWEEN_STEPS,
+    FINISHED,
+    IN_STEP,
+    NEW,
+    STOPPED,
+    Stage,
+    StepStatus,
+)
 from ftrain.runtime.step.step_recorder import StepRecorder
 from ftrain.runtime.step.strategy import StopRequested, StrategyContext, strategy_for
 from ftrain.runtime.step.unregistered import UnregisteredOptimizers
@@ -179,7 +187,7 @@ class StepLifecycle:
         self._restore(first)
         self._groups = self.strategy.groups
         self._plan_skips()
-        self._status.stage = Stage.NEW
+        self._status.stage = NEW
         self.restoring = False
 
     def _plan_skips(self) -> None:
@@ -239,7 +247,7 @@ class StepLifecycle:
         self._status.generation_open = False
         self.abandon_step()
         self.snapshots.drop_boundary()
-        self._status.stage = Stage.STOPPED
+        self._status.stage = STOPPED
         self.batch = None
         self.strategy.close()
         self.generation.flush()
@@ -282,9 +290,9 @@ class StepLifecycle:
     def start(self) -> None:
         """Set the restored RNG state, or snapshot the initial state of a new run."""
         run = self.run
-        if self._status.stage is not Stage.NEW:
+        if self._status.stage is not NEW:
             return
-        self._status.stage = Stage.BETWEEN_STEPS
+        self._status.stage = BETWEEN_STEPS
         if notice := KEPT.start(resumed=run.random is not None and run.step > 0):
             self.warn(notice)
         if notice := run.training.end_set_up():
@@ -328,7 +336,7 @@ class StepLifecycle:
                 self._dry_runs.begin()
                 return True
             self.end_step()
-            if status.stage is not Stage.BETWEEN_STEPS:
+            if status.stage is not BETWEEN_STEPS:
                 break
         return False
 
@@ -338,7 +346,7 @@ class StepLifecycle:
         return self._status.idle and self.run.step % self._batch_settings.accumulate == 0
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
-        if self._status.stage is Stage.NEW:
+        if self._status.stage is NEW:
             self.start()
         if failed:
             self.observers.close(only_failed=True)
@@ -367,15 +375,16 @@ class StepLifecycle:
         except RunEndedError as error:
             self._leave_ended_run(error)
             return False
-        began_ns = self._timer.cpu_ns()
-        self._status.stage = Stage.IN_STEP
+        timer = self._timer
+        began_ns = timer.cpu_ns()
+        self._status.stage = IN_STEP
         self._hooks.step_began()
         self.snapshots.boundaries.script_ran()
         self.run.training.release()
         self._recorder.clock.begin(now_ns := time.monotonic_ns())
         for call in self._announcer.on.step_began:
             call(now_ns)
-        self._timer.hooks_ns += self._timer.cpu_ns() - began_ns
+        timer.hooks_ns += timer.cpu_ns() - began_ns
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
@@ -385,7 +394,8 @@ class StepLifecycle:
             for call in self._announcer.on.before_batch:
                 call()
             status.idle = self.run.data.idle
-            status.left_out = status.idle or self.skips.due(self.run.step)
+            skipped = self.skips.due(self.run.step) if self.skips.planned else False
+            status.left_out = status.idle or skipped
             batch = self.skips.draw(draw, discard=status.left_out)
         finally:
             for call in self._announcer.on.after_batch:
@@ -398,10 +408,12 @@ class StepLifecycle:
         """Count and record the step, and start its snapshot if an optimizer has stepped."""
         run = self.run
         status = self._status
+        hooks = self._hooks
+        timer = self._timer
         # A stop inside the step, or a new generation, has ended the step already.
-        if status.stage in (Stage.STOPPED, Stage.NEW):
+        if status.stage in (STOPPED, NEW):
             return
-        began_ns = self._timer.cpu_ns()
+        began_ns = timer.cpu_ns()
         self.skips.close_step()
         if self.skips.planned:
             self._dry_runs.end()
@@ -409,25 +421,25 @@ class StepLifecycle:
             if status.left_out:
                 self._recorder.forget_logged()
         if status.discarding:
-            status.stage = Stage.BETWEEN_STEPS
+            status.stage = BETWEEN_STEPS
             self.batch = None
             # The number advances, because the script may step its optimizer in some steps only.
             run.step += 1
             return
         # A CUDA graph calls no hook that would have counted its update.
-        if self._hooks.stepped and not self._hooks.update_counted:
-            self._hooks.count_update()
+        if hooks.stepped and not hooks.update_counted:
+            hooks.count_update()
         # The GPU has this step's work queued, so a wait for the previous step leaves it busy.
         if self.generation.records.values_in_flight:
             self._recorder.await_previous()
         on = self._announcer.on
         now_ns = time.monotonic_ns()
-        status.stage = Stage.BETWEEN_STEPS
+        status.stage = BETWEEN_STEPS
         self.batch = None
         run.described = None
         for call in on.body_ended:
             call()
-        self._timer.hooks_ns += self._timer.cpu_ns() - began_ns
+        timer.hooks_ns += timer.cpu_ns() - began_ns
         if not self.strategy.end_step():
             return
         if on.repeats_update and any(call() for call in on.repeats_update):
@@ -437,8 +449,9 @@ class StepLifecycle:
         status.steps_done += not status.left_out
         if status.idle and self.idle_update and run.updates is not None:
             run.updates += 1
-        self.skips.counted(run.step, stepped=self._hooks.stepped, skipped=status.left_out)
-        self._timer.measure("record_step", self._recorder.record, now_ns, self._hooks.stepped)
+        self.skips.counted(run.step, stepped=hooks.stepped, skipped=status.left_out)
+        record = timer.measured("record_step", self._recorder.record)
+        record(now_ns, stepped=hooks.stepped)
         if before_snapshot is not None:
             before_snapshot()
         self.strategy.at_boundary()
@@ -446,7 +459,7 @@ class StepLifecycle:
             self._groups = self.strategy.groups
             for callback in self.on_membership_change:
                 callback()
-        if self._timer.measure("step_boundary", self._at_boundary, now_ns):
+        if timer.measured("step_boundary", self._at_boundary)(now_ns):
             self._recorder.clock.charge(now_ns)
         if self.loop.may_end_late is unknown_loop:
             self.snapshots.boundaries.script_ran()
@@ -472,18 +485,18 @@ class StepLifecycle:
 
     def abandon_step(self) -> None:
         """Leave the current step uncounted."""
-        if self._status.stage is Stage.IN_STEP:
+        if self._status.stage is IN_STEP:
             self._dry_runs.abandon()
-            self._status.stage = Stage.BETWEEN_STEPS
+            self._status.stage = BETWEEN_STEPS
             self.batch = None
 
     # ---- snapshots that are not due
 
     def request_checkpoint(self) -> None:
         """Have one of the next boundaries written to disk."""
-        self.generation.request_checkpoint(self.run.step + (self.stage is not Stage.BETWEEN_STEPS))
+        self.generation.request_checkpoint(self.run.step + (self.stage is not BETWEEN_STEPS))
         # Outside a step it is not certain that another boundary follows.
-        if self.stage in (Stage.BETWEEN_STEPS, Stage.FINISHED):
+        if self.stage in (BETWEEN_STEPS, FINISHED):
             self.keep_update()
             self.generation.backend.drain()
             self.snapshots.serve_save_request()
@@ -497,7 +510,7 @@ class StepLifecycle:
         if self.snapshots.lacks_snapshot and self.snapshots.boundaries.holds_update:
             self.snapshots.boundaries.drop_substitute()
             stage = self._status.stage
-            self._status.stage = Stage.BETWEEN_STEPS
+            self._status.stage = BETWEEN_STEPS
             try:
                 self.snapshots.keep_last()
             finally:
@@ -532,7 +545,7 @@ class StepLifecycle:
         if aside.updated_after(self.run.step):
             # The live state has moved on since, so it must not be saved as that step's.
             with self.snapshots.disabled():
-                self._status.stage = Stage.IN_STEP
+                self._status.stage = IN_STEP
                 self.end_step()
         self.abandon_step()
         self.snapshots.take_up(aside)
@@ -553,13 +566,13 @@ class StepLifecycle:
 
     def may_continue(self) -> bool:
         """Whether another step may follow.  Waits while the ranks agree on the step to stop at."""
-        if self._status.stage is Stage.BETWEEN_STEPS and self.rollback.pending:
+        if self._status.stage is BETWEEN_STEPS and self.rollback.pending:
             self.snapshots.look_for_changes()
             self.rollback.at_boundary(last=self.run.finished)
         # A rollback has replaced the generation and the step, so they are read after it.
         generation = self.generation
         step = self.run.step
-        if self._status.stage is not Stage.BETWEEN_STEPS or self.run.finished:
+        if self._status.stage is not BETWEEN_STEPS or self.run.finished:
             return False
         if generation.backend.stop_here(step):
             self.exit_code = generation.backend.stop(step)
@@ -582,7 +595,7 @@ class StepLifecycle:
 
         ``complete``: all replica groups end here.  ``paused``: the next launch continues anyway.
         """
-        if self.stage is not Stage.BETWEEN_STEPS:
+        if self.stage is not BETWEEN_STEPS:
             return
         if self._status.steps_done == self.run.step < _UNSTEPPED_WARNING:
             self._hooks.warn_if_never_stepped()
@@ -596,7 +609,7 @@ class StepLifecycle:
             self.generation.backend.drain()
             self.strategy.finish()
         if not (self.rollback.interrupted and self.rollback.obstacles.in_loop):
-            self._status.stage = Stage.FINISHED
+            self._status.stage = FINISHED
             self.leave()
             KEPT.clear()
             if complete and not paused:
@@ -609,7 +622,7 @@ class StepLifecycle:
             return
         self.rollback.leave()
         # A step that has not ended may have changed anything.
-        if self.stage is Stage.IN_STEP:
+        if self.stage is IN_STEP:
             self.snapshots.drop_boundary()
             self.abandon_step()
         self.strategy.close()
@@ -624,7 +637,7 @@ class StepLifecycle:
         self.observers.close()
         self._hooks.remove()
         # finish() has cleared the kept variables, so any that exist now may be the next Session's.
-        if self.stage is not Stage.FINISHED:
+        if self.stage is not FINISHED:
             KEPT.clear()
         if self._status.generation_open:
             self.generation.end_training()
@@ -641,7 +654,7 @@ class StepLifecycle:
         self._end_early(Phase.FINISHED)
 
     def _end_early(self, phase: Phase) -> None:
-        self._status.stage = Stage.STOPPED
+        self._status.stage = STOPPED
         self.strategy.close()
         self.generation.flush()
         self.set_phase(phase)

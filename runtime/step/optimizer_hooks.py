@@ -23,7 +23,7 @@ from ftrain.runtime.step.observers.announcer import Announcer
 from ftrain.runtime.step.rollback.obstacles import Obstacles
 from ftrain.runtime.step.skipped.dry_runs import DryRuns
 from ftrain.runtime.step.snapshot_taker import SnapshotTaker
-from ftrain.runtime.step.status import Stage, StepStatus
+from ftrain.runtime.step.status import IN_STEP, STOPPED, StepStatus
 from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested
 
 
@@ -108,7 +108,7 @@ class OptimizerHooks:
 
     def count_update(self) -> None:
         """Count the open step's update once, however many optimizers step in it."""
-        updated = self.stepped and self._status.stage is Stage.IN_STEP
+        updated = self.stepped and self._status.stage is IN_STEP
         if updated and not self.update_counted and self._run.updates is not None:
             self.update_counted = True
             self._run.updates += 1
@@ -116,12 +116,12 @@ class OptimizerHooks:
     @property
     def updated(self) -> bool:
         """Whether an optimizer has stepped in a step that is still open."""
-        return self.stepped and self._status.stage is Stage.IN_STEP
+        return self.stepped and self._status.stage is IN_STEP
 
     @property
     def in_step_body(self) -> bool:
         """Whether a step is open, and none of its optimizers is writing."""
-        return self._status.stage is Stage.IN_STEP and not self._in_optimizer
+        return self._status.stage is IN_STEP and not self._in_optimizer
 
     def warn_if_never_stepped(self) -> None:
         """Warn if this generation has had steps, and no hook was called in any."""
@@ -174,7 +174,7 @@ class OptimizerHooks:
             self._snapshots.wait_for_capture()
             # The wait is a cost of the snapshot, and not of the hooks.
             began_ns = timer.cpu_ns()
-        if self._status.stage is Stage.IN_STEP:
+        if self._status.stage is IN_STEP:
             self._loop.on_update()
             for call in self._announcer.on.before_optimizer:
                 call()
@@ -188,7 +188,7 @@ class OptimizerHooks:
 
     def _keeps_weights(self) -> bool:
         """Whether the weights have to stay those that were saved."""
-        if self._status.stage is Stage.STOPPED or self._dry_runs.frozen is not None:
+        if self._status.stage is STOPPED or self._dry_runs.frozen is not None:
             return True
         # A rank that warms up has no state of the run yet, and its optimizer warms up too.
         return self._status.discarding and not self._obstacles.warming_up
@@ -205,7 +205,7 @@ class OptimizerHooks:
         self.count_update()
         self._skips.close_step()
         for call in self._announcer.on.after_optimizer:
-            call(optimizer, self._status.stage is Stage.IN_STEP)
+            call(optimizer, self._status.stage is IN_STEP)
 
     # ---- loss scalers
 

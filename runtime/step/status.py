@@ -23,6 +23,15 @@ class Stage(Enum):
     STOPPED = auto()
 
 
+# Each step compares its stage a dozen times, and reading a member from its enum is five times
+# slower than reading a global.  So the code that runs in each step uses these names.
+NEW = Stage.NEW
+BETWEEN_STEPS = Stage.BETWEEN_STEPS
+IN_STEP = Stage.IN_STEP
+FINISHED = Stage.FINISHED
+STOPPED = Stage.STOPPED
+
+
 @dataclass(slots=True)
 class StepStatus:
     """The stage, and how steps count at present.  The lifecycle writes it, and its parts read it.

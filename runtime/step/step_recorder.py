@@ -50,7 +50,7 @@ class StepRecorder:
         """The values that the current step has logged must not reach a record."""
         self.logged = {}
 
-    def record(self, now_ns: int, stepped: bool) -> None:
+    def record(self, now_ns: int, *, stepped: bool) -> None:
         """Record the step that ``run.step`` has just come to include.
 
         ``stepped``: it had an update.  Raises SuspectError if its loss shows a bad restored state.
@@ -74,7 +74,8 @@ class StepRecorder:
         elif run.loss.suspects(run.step):
             # No snapshot may follow a suspect loss, so this loss has to be known first.
             self._records.await_values()
-        self._check_loss()
+        if self._records.loss is not self._checked_loss:
+            self._check_loss()
 
     def await_previous(self) -> None:
         """Wait for the values that the previous step has logged on a GPU, and check its loss."""

@@ -12,6 +12,8 @@ from ftrain.runtime.step.observers.base import Events
 from ftrain.runtime.step.status import StepStatus
 
 _NOBODY = Events(())
+# Each step sets five phases, and reading a member from its enum is slow.
+_FINISHED = Phase.FINISHED
 
 
 class Announcer:
@@ -54,7 +56,7 @@ class Announcer:
         self._generation.page.set_phase(phase, time.monotonic_ns())
         for call in self.on.phase_changed:
             call(phase)
-        if phase is Phase.FINISHED:
+        if phase is _FINISHED:
             for call in self.on.loop_left:
                 call()
 

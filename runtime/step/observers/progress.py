@@ -20,12 +20,20 @@ from ftrain.runtime.step.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import parity_steps
 from ftrain.snapshot.protocol.schedule import NEVER
 
+# Each step sets these phases, and reading a member from its enum is slow.
+_STEP = Phase.STEP
+_OPTIMIZER = Phase.OPTIMIZER
+_BOUNDARY = Phase.BOUNDARY
+
 
 @observer(Order.PROGRESS)
 class _ProgressObserver(StepObserver):
     """Writes phases, step counts and snapshot costs to the telemetry page, for the agent."""
 
-    _lifecycle: StepControl
+    def __init__(self, lifecycle: StepControl) -> None:
+        super().__init__(lifecycle)
+        # Each step sets four phases, so the method is looked up only once.
+        self._set_phase = lifecycle.set_phase
 
     def ready(self) -> None:
         environment = self._generation.environment
@@ -54,16 +62,16 @@ class _ProgressObserver(StepObserver):
     def step_began(self, now_ns: int) -> None:
         self._page[Word.STEP_BEGAN_NS] = now_ns
         STOPS.step_began(self._grace_s)
-        self._lifecycle.set_phase(Phase.STEP)
+        self._set_phase(_STEP)
 
     def before_optimizer(self) -> None:
-        self._lifecycle.set_phase(Phase.OPTIMIZER)
+        self._set_phase(_OPTIMIZER)
 
     def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
         page, backend = self._page, self._generation.backend
         page[Word.OPTIMIZER_STEPS] = self._lifecycle.optimizer_steps
         if in_step:
-            self._lifecycle.set_phase(Phase.STEP)
+            self._set_phase(_STEP)
         if backend.quiet:
             return
         statistics = backend.statistics()
@@ -74,7 +82,7 @@ class _ProgressObserver(StepObserver):
         page[Word.CAPTURED_STEP] = statistics.captured_step + 1
 
     def body_ended(self) -> None:
-        self._lifecycle.set_phase(Phase.BOUNDARY)
+        self._set_phase(_BOUNDARY)
 
     def step_ended(self, now_ns: int, collectives: int) -> None:
         page = self._page

@@ -267,14 +267,14 @@ def test_a_record_takes_the_logged_values_and_each_loss_is_checked_once():
     recorder = StepRecorder(run, status, announcer_of(status))
     recorder.write_to(records)
     recorder.logged["loss"] = torch.tensor(0.5)
-    recorder.record(0, False)
+    recorder.record(0, stepped=False)
     recorder.await_previous()
     step, _, _, ledger, logged, _ = records.step.call_args.args
     assert (step, ledger, logged) == (4, {"index": 4, "skipped": True}, {"loss": 0.5})
     assert recorder.logged == {}
     assert (run.loss.see.call_count, records.flush.call_count) == (1, 0)
     recorder.flush_each_record()
-    recorder.record(0, False)
+    recorder.record(0, stepped=False)
     records.flush.assert_called_once()
 
 
@@ -343,6 +343,6 @@ def test_bookkeeping_is_timed_only_on_request():
     durations = []
     for given in (None, durations, None):
         timer.time_into(given)
-        assert timer.measure("label", max, 1, 2) == 2
+        assert timer.measured("label", max)(1, 2) == 2
         assert (timer.cpu_ns() > 0) is (given is not None)
     assert len(durations) == 1
