@@ -9,8 +9,6 @@ _Class = TypeVar("_Class", bound=type)
 
 # Class -> released attribute -> the dotted path from an instance to where it is today.
 ATTRIBUTES: dict[str, dict[str, str]] = {
-    # recovery/protocol/membership/
-    "Membership": {},
     # launch/coordinator/
     "FirstCause": {"hear": "on_report", "follow": "on_phase"},
     "JobLapses": {"hear": "on_report"},

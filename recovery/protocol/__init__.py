@@ -41,7 +41,7 @@ Each such finding becomes a rank failure of its own kind. It takes the usual pat
 processes where that is exact, and the restore plan names the steps to replay or skip. Non-finite
 state is found by ``checkpoint/capture/finite.py``, differing replicas by ``diagnosis/``, and the
 rest by ``runtime/extensions/numerics/``. The state of ``numerics.py`` is stored with the membership
-state, and ``launch/coordinator/rewinds.py`` and ``launch/coordinator/repair.py`` apply their rules.
+state, and the coordinator's features of the same names apply the rules for rewinds and repairs.
 After an audit the ranks decide and restore within their generation; the coordinator only reports it
 and counts it against the node.
 
@@ -61,12 +61,12 @@ Over a whole run:
 - ``lapses.py``: finds a tier whose newest copy falls behind training, and chooses the next repair.
 - ``exploration/``: the analysis of ``ftrain explore``.
 
-``launch/coordinator/failure_rate.py`` keeps the failure history and sends the estimate to the
-agents. They put it into the telemetry pages, and each rank chooses its intervals from it
+``launch/coordinator/features/failure_rate.py`` keeps the failure history and sends the estimate to
+the agents. They put it into the telemetry pages, and each rank chooses its intervals from it
 (``snapshot/protocol/budget.py``).
 
 The lapse rule shares no code with the schedules that it checks. Ranks report each completed update
-(``runtime/step/observers/updates.py``). ``launch/coordinator/lapses.py`` announces a lapse, and
-sends a ``RepairOrder`` until each node's report shows it. The last repair is
+(``runtime/step/observers/updates.py``). ``launch/coordinator/features/lapses.py`` announces a
+lapse, and sends a ``RepairOrder`` until each node's report shows it. The last repair is
 ``launch/agent/rank_writes.py``.
 """

@@ -2,10 +2,10 @@
 
 Read ``rules.py`` first. Ranks record the evidence (``runtime/extensions/diagnosis/``) in shared
 memory (``comms/monitoring/rank_tables.py``), and each agent sends it with its ranks' stall times
-(``launch/agent/rank_monitor.py``). ``launch/coordinator/diagnosis.py`` records the rules' inputs
-for replay, acts on their verdicts, and has every step timed while a test is undecided. A hang comes
-back to the suspect's agent as a rank failure. Whether the node is then quarantined is decided in
-``recovery/protocol/membership/``.
+(``launch/agent/rank_monitor.py``). ``launch/coordinator/features/diagnosis.py`` records the rules'
+inputs for replay, acts on their verdicts, and has every step timed while a test is undecided. A
+hang comes back to the suspect's agent as a rank failure. Whether the node is then quarantined is
+decided in ``recovery/protocol/membership/``.
 
 - ``rules.py``: feeds the agents' reports to all rules.
 - ``findings.py``: the types of the verdicts.

@@ -7,5 +7,6 @@ within the overhead budget.  The coordinator estimates that time from the run's 
 
 - ``pacer.py``: follows the agreed schedule: when to take a snapshot, and when to wait for parity.
 - ``stalls.py``: times how long ftrain holds up training.
+- ``bookkeeping.py``: times ftrain's own work in a step.
 - ``hook_cost.py``: measures what the hooks for diagnosis cost.
 """

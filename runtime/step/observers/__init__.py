@@ -8,6 +8,7 @@ because the caches are cold, so observers mute the events that they don't need.
 
 - ``base.py``: ``StepObserver``, the events of a step, and how observers register for them.
 - ``views.py``: ``StepView`` and ``StepControl``.
+- ``announcer.py``: passes events to the observers, phases to the watchdog and warnings to the user.
 - ``progress.py``: tells the agent how far the rank is.
 - ``updates.py``: reports each completed update, for the rule in ``recovery/protocol/lapses.py``.
 - ``budget.py``: measures updates for the overhead budget.
