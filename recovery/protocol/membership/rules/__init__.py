@@ -1,7 +1,7 @@
 """The recovery rules of the membership machine, one file for each subject.
 
-A rule asks ``JobNodes`` for facts, records what must last in the ``Journal``, and returns a value
-of ``decisions.py``.  It never changes the phase or the generation: ``Membership`` does.
+A rule asks ``JobNodes`` for facts, records what must last in the ``Journal``, and returns a
+``Decision``.  It never changes the phase or the generation: ``Membership`` does.
 
 A new rule is a method in the file of its subject, or a class in a new file here.  ``Membership``
 calls it in the method of the phase that it concerns, or in ``tick`` if it has a timeout.
