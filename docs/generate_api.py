@@ -30,7 +30,7 @@ Signatures and docstrings of the public Python API. New users start with the
 Later releases keep these working:
 
 - The names on this page, at these import paths, with the arguments, methods and attributes that it
-  describes.
+  describes, except for those that it calls internal.
 - The [command line](cli.md), with its exit codes and environment variables.
 - The [configuration](configuration.md) keys.
 - The documented files and event fields of the [run directory](run_directory.md), the
@@ -73,7 +73,8 @@ SECTIONS = {
         "[Fleet collectives](fleet.md)",
         {
             "ftrain.fleet": [
-                *("Fleet", "all_reduce", "broadcast", "reduce_scatter", "all_gather"),
+                *("run_coordinator", "Fleet"),
+                *("all_reduce", "broadcast", "reduce_scatter", "all_gather"),
                 *("FleetHandle", "Reduction", "Quantisation", "Scheme"),
                 *("synchronise", "Role", "Synchronised", "serve", "Serving", "fetch"),
             ]
@@ -85,7 +86,7 @@ SECTIONS = {
 MEMBERS = {
     "Pipeline": ("step", "evaluate", "clip_grad_norm_"),
     "FtrainWriter": (),
-    "FtrainReader": (),
+    "FtrainReader": ("read_metadata",),
     "Fleet": (
         *("meet", "wait_for_view", "view", "members", "begin_round", "deadline"),
         *("links", "traffic", "leave", "close"),

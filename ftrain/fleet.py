@@ -6,6 +6,7 @@ from ftrain.comms.fleet.operations import FleetHandle
 from ftrain.comms.fleet.ring.arithmetic import Reduction
 from ftrain.comms.fleet.ring.quantise import Quantisation, Scheme
 from ftrain.comms.fleet.shared_state import Role, Serving, Synchronised, fetch, serve, synchronise
+from ftrain.comms.fleet.standalone import run_coordinator
 
 __all__ = [
     "Fleet",
@@ -21,6 +22,7 @@ __all__ = [
     "broadcast",
     "fetch",
     "reduce_scatter",
+    "run_coordinator",
     "serve",
     "synchronise",
 ]

@@ -357,7 +357,12 @@ class Session:
             callback()
 
     def statistics(self) -> CaptureStatistics:
-        """What snapshots have cost this process so far."""
+        """What snapshots have cost this process so far.
+
+        ``captured`` and ``skipped`` count snapshots, and ``bytes_copied`` their bytes.
+        ``copy_ns``, ``hash_ns`` and ``barrier_ns`` are the time spent copying, hashing, and waiting
+        for a copy before an update.
+        """
         return self._lifecycle.generation.backend.statistics()
 
     @property

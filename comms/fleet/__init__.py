@@ -23,6 +23,7 @@ Coordination:
 
 - ``protocol/``: the messages and state machines, without I/O.
 - ``server.py``: runs the coordinator's state machine, in its own loop and not ``comms/driver.py``.
+- ``standalone.py``: runs that server in a thread, for programs without the launcher.
 - ``link.py``: a peer's state machine and its connection to the coordinator, in a thread.
 - ``leader_file.py``: tells the ranks where the current coordinator is.
 - ``link_reporter.py``: decides when a peer reports its ring link's counters.

@@ -34,6 +34,8 @@ def all_reduce(
     Args:
         tensor: contiguous, on the CPU, of any shape; the same size and dtype on all members.
         out: receives the result. ``tensor`` is then unchanged, unless the two are the same memory.
+        tag: all members begin the operations of one tag in the same order.
+        priority: among open operations, the one with the highest priority sends first.
         retry: if a failure aborts the operation, repeat it among the survivors.
         restore: in place, keep a copy of the input in a pooled buffer. With False, an aborted
             operation leaves ``tensor`` undefined and is not retried.

@@ -83,6 +83,7 @@ class Fleet:
 
     Args:
         coordinator: its address, a file that holds the address, or a function that finds it.
+        run_id, secret: the fleet's name and its shared secret, the same as the coordinator's.
         peer: the member's number times the ranks per member, plus this rank.
         incarnation: higher at each start of the member, and equal on all its ranks.
         bind: the address on which to listen for other peers.
@@ -93,10 +94,15 @@ class Fleet:
         state: the address at which this peer serves its state to joining members.
         rank, ranks: within the member. Several ranks have to call :meth:`meet`.
         ways: addresses of this host's other network interfaces.
-        terms: names and values of settings that must match. A member that differs is refused.
+        terms: pairs of a name and a value, as text. A member whose pairs differ is refused.
         launch: identifies this peer's launch. Another launch can't replace a live peer.
         ending: returns whether this peer is about to leave, and so waits for no more members.
+        settings: internal.
         on_traffic: called with :meth:`traffic` on every tick, from another thread.
+
+    Attributes:
+        ended_s: set it to the Unix time of the run's last step before leaving, so that later
+            joiners get RunEndedError.
     """
 
     def __init__(

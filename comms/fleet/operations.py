@@ -54,6 +54,9 @@ class FleetHandle(Handle):
 
     After that, ``view`` is the view in which it ran, ``members`` contributed to the result, and
     ``lost`` holds the members that had failed and not rejoined.
+
+    ``wait`` raises the error that ended the operation, such as FleetChangedError or FleetLeftError.
+    After a TimeoutError it may be called again.
     """
 
     def __init__(self, op: OpId) -> None:

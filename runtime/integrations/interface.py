@@ -159,7 +159,7 @@ class Attachment:
     @property
     def driver(self) -> StepDriver:
         """In place of :meth:`session`: the step driver of the built-in adapters, which also skips
-        bad batches in a loop that the adapter can't change.  Its methods may change in a release.
+        bad batches in a loop that the adapter can't change.  Its methods are internal.
         """
         return self._driver
 

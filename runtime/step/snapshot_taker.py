@@ -39,7 +39,8 @@ _FIRST_STEPS = 3
 class SnapshotTaker:
     """Decides what a rank snapshots, and when.  Without snapshots in memory it saves checkpoints.
 
-    Saving is then a collective, so each decision to save has to be the same on all ranks.
+    Saving is then a collective, so each decision to save has to be the same on all ranks.  Whether
+    a periodic snapshot is due comes from the schedule (``budget/pacer.py``).
     """
 
     backend: Backend

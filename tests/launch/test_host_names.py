@@ -12,7 +12,8 @@ from ftrain.launch.common.console import Console
 from ftrain.launch.common.events import parse_event
 from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.joining import HostDetails
-from ftrain.launch.coordinator.nodes import HostNames, NodeChanges
+from ftrain.launch.coordinator.features.node_changes import NodeChanges
+from ftrain.launch.coordinator.nodes import HostNames
 from ftrain.launch.exporter.collector import _launch_samples
 from ftrain.launch.reporting.diagnosis import report_lines
 from ftrain.launch.reporting.summary import RunSummary

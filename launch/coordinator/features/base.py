@@ -122,7 +122,7 @@ class JobFeature:
     # ------------------------------------------------------------------ the connections
 
     def on_agent(self, node: int) -> None:
-        """A node's agent has connected."""
+        """A node's agent has connected to this process, for the first time or again."""
 
     def notices(self) -> Sequence[Notice]:
         """What a supervisor that has just connected has to be shown."""

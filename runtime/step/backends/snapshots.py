@@ -110,7 +110,7 @@ def open_backend(
 
 
 class SnapshotBackend:
-    """Captures every version into the node's snapshot manager."""
+    """Captures the snapshots that are due into the node's snapshot manager."""
 
     stop_asked = False  # signals go to the agent, and its wishes come through the telemetry page
     unsaved = ""  # the coordinator sees to that

@@ -1,7 +1,8 @@
 """The recovery rules of the membership machine, one file for each subject.
 
 A rule asks ``JobNodes`` for facts, records what must last in the ``Journal``, and returns a
-``Decision``.  It never changes the phase or the generation: ``Membership`` does.
+``Decision``.  It never changes the phase or the generation: ``Membership`` does.  To replace a node
+after a failure, a rule quarantines it, and the next generation gets a spare in its place.
 
 A new rule is a method in the file of its subject, or a class in a new file here.  ``Membership``
 calls it in the method of the phase that it concerns, or in ``tick`` if it has a timeout.
