@@ -42,7 +42,8 @@ sys.setswitchinterval(1e-5)
 samplers = [threading.Thread(target=sample) for _ in range(2)]
 for sampler in samplers:
     sampler.start()
-while any(sampler.is_alive() for sampler in samplers):
+# No generator here: once it has yielded, its frame has no caller to follow.
+while samplers[0].is_alive() or samplers[1].is_alive():
     narrow(50), wide(50)
 print(outermost, gc.isenabled())
 """
