@@ -2,7 +2,7 @@
 
 Read ``capture/engine.py`` first. The memory that a snapshot is captured into belongs to
 ``snapshot/``, and ``runtime/state/`` decides what is saved. Only ``device.py`` calls CUDA, and a
-wait in capture or restore needs a scenario in ``tests/gpu/ordering_scenarios.py``.
+wait in capture or restore needs a scenario in ``tests/gpu/support/ordering_scenarios.py``.
 
 From live tensors to storage:
 

@@ -1,7 +1,7 @@
 """The ``ftrain`` command, the processes that it starts, and the reports on a run.
 
 Each process role has a subpackage. Code that several roles need belongs in ``common/``, and
-``LAUNCH_ROLES`` in ``tests/test_tidy.py`` says what each subpackage may import. Read
+``LAUNCH_ROLES`` in ``tests/project/test_tidy.py`` says what each subpackage may import. Read
 ``supervisor/start.py`` first.
 
 A job's processes:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from image_samples import TOPOLOGY
+from locations import TESTS
 from power_writer import KEEP, OPERATIONS, RANKS, RUN, cut_power, image_of
 
 from ftrain.checkpoint.formats.image import ImageReader
@@ -177,7 +178,7 @@ def kill_once(directory: Path, ledger: Ledger, seed: int) -> None:
 def writing(directory: Path, seed: int, cut_at: int, how: str) -> subprocess.Popen[str]:
     """A process that writes until then."""
     command = [sys.executable, HERE / "power_writer.py", directory, str(seed), str(cut_at), how]
-    paths = {"PYTHONPATH": str(HERE.parent)}  # of the samples
+    paths = {"PYTHONPATH": str(TESTS / "support/samples")}
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={**os.environ, **paths})
 
 

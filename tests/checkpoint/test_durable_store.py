@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from durable_samples import data_of, files, save
 from image_samples import TOPOLOGY, make_identity, make_image, make_plan
+from locations import TESTS
 
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.formats.manifest import FileRecord, decode_fence
@@ -24,7 +25,7 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import VersionId
 
-TESTS = Path(__file__).parent.parent
+SAMPLES = TESTS / "support/samples"
 
 
 @pytest.fixture
@@ -399,7 +400,7 @@ def test_a_killed_writer_leaves_only_whole_versions(kills, store: DurableStore) 
     for attempt in range(kills):
         process = subprocess.Popen(
             [sys.executable, "-c", _WRITER, store.directory, str(attempt * 1000)],
-            cwd=TESTS,
+            cwd=SAMPLES,
             stdout=subprocess.PIPE,
         )
         with process:
@@ -441,7 +442,10 @@ except RunDirectoryError as error:
 
 def _refusal(directory: Path, how: str) -> str:
     done = subprocess.run(
-        [sys.executable, "-c", _REFUSED, directory, how], cwd=TESTS, capture_output=True, text=True
+        [sys.executable, "-c", _REFUSED, directory, how],
+        cwd=SAMPLES,
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 2, done.stderr
     assert ("bytes were needed" in done.stdout) == (how == "limit")

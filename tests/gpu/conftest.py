@@ -3,20 +3,10 @@
 import functools
 import itertools
 import os
-import sys
-from pathlib import Path
 
 import pytest
 
-HERE = Path(__file__).parent
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
-HELPER_FOLDERS = (
-    "launch",
-    "checkpoint",
-    "runtime/step",
-    "runtime/extensions",
-    "runtime/integrations",
-)
 # These files take about a minute or more. They start first, so that no worker is left with one.
 LONG_FILES = (
     "test_megatron",
@@ -69,8 +59,6 @@ class _SkippedTests(pytest.Item):
 def pytest_pycollect_makemodule(module_path, parent):
     if not _has_cuda():
         return _SkippedModule.from_parent(parent, path=module_path)
-    folders = (str(HERE.parent / name) for name in HELPER_FOLDERS)
-    sys.path.extend(folder for folder in folders if folder not in sys.path)
     return None
 
 

@@ -10,14 +10,13 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 
 import collectives_job
 import gpu_controls
 import pytest
 import torch
+from locations import GPU_SCRIPTS
 
-HERE = Path(__file__).parent
 MIB = 1 << 20
 GLOBAL, THREAD_LOCAL, RELAXED = range(3)  # CUDA's capture modes
 OUT_OF_MEMORY, CAPTURE_UNSUPPORTED, CAPTURE_INVALIDATED = 2, 900, 901  # CUDA's error codes
@@ -47,7 +46,7 @@ def test_collectives_and_sends_give_the_results_computed_on_the_cpu(backend, tmp
     temporary = tmp_path / "tmp"
     temporary.mkdir()
     done = subprocess.run(
-        [sys.executable, HERE / "collectives_job.py", backend, tmp_path],
+        [sys.executable, GPU_SCRIPTS / "collectives_job.py", backend, tmp_path],
         env={**os.environ, "TMPDIR": str(temporary), "EMULATED_GPU_DELAY_SEED": "1"},
         capture_output=True,
         text=True,

@@ -8,6 +8,7 @@ from pathlib import Path
 import gpu_controls
 import pytest
 import torch
+from locations import GPU_SCRIPTS
 
 from ftrain.checkpoint import device
 from ftrain.runtime.base.patching import catalog
@@ -30,7 +31,7 @@ def test_collectives_are_recorded_without_the_flight_recorder(tmp_path, backend)
 @pytest.mark.gpus(2)
 @pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
 def test_the_flight_recorder_explains_steps_that_are_not_timed(tmp_path):
-    paths = [*filter(None, [os.environ.get("PYTHONPATH")]), str(Path(__file__).parent)]
+    paths = [*filter(None, [os.environ.get("PYTHONPATH")]), str(GPU_SCRIPTS)]
     job = str(Path(JOB).with_name("sampled_job.py"))
     run_two_ranks(tmp_path, job, "nccl", os.environ | {"PYTHONPATH": os.pathsep.join(paths)})
 

@@ -8,13 +8,13 @@ import mmap
 import shutil
 import threading
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 import torch
 from capture_samples import Finish, Memory, contents, identity, share_of, unfinished
 from gpu_controls import slow_side_streams
 from launching import launched
+from locations import GPU_SCRIPTS
 from offloading import moved, resized, watch
 from resume_runs import until
 from test_nested_state import LARGE, Holder
@@ -280,7 +280,7 @@ assert all(map(torch.equal, model.parameters(), plain[0].parameters()))
 
 @pytest.mark.end_to_end
 def test_a_job_that_is_offloaded_between_its_steps_stops_and_resumes_exactly(tmp_path):
-    shutil.copy(Path(__file__).with_name("offloading.py"), tmp_path)
+    shutil.copy(GPU_SCRIPTS / "offloading.py", tmp_path)
     with launched(tmp_path, SCRIPT) as launch:
         until(launch, (tmp_path / "offloaded").exists)
         launch.popen.terminate()

@@ -1,13 +1,12 @@
 """Snapshots from a GPU into slots that are pinned in pieces, slowly, partly or not at all."""
 
-import sys
 import threading
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 import pytest
 import torch
 from capture_samples import contents
+from manager_process import RUN_ID, Manager
 from ordering_scenarios import until
 
 from ftrain.checkpoint import device, pinning
@@ -18,9 +17,6 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.snapshot.client import SnapshotClient
-
-sys.path.append(str(Path(__file__).parents[1] / "snapshot"))
-from manager_process import RUN_ID, Manager
 
 PIECE_BYTES = 256 * 1024
 GPU = torch.device("cuda", 0)

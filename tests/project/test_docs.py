@@ -3,11 +3,11 @@
 import argparse
 import re
 import runpy
-from pathlib import Path
 
 import msgspec
 import pytest
 import yaml
+from locations import ROOT
 
 from ftrain.checkpoint.formats.value_types import BUILDERS
 from ftrain.configs.parser.aliases import with_public_keys
@@ -15,7 +15,6 @@ from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.cli import commands
 from ftrain.runtime.extensions.experiment import harmless
 
-ROOT = Path(__file__).resolve().parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md"])
 PACKAGES = ("checkpoint", "comms", "configs", "launch", "recovery", "runtime", "snapshot")
 FOLDERS = "|".join((*PACKAGES, "benchmarks", "docs", "examples", "ftrain", "tests"))

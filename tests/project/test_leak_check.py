@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+from locations import TESTS
+
 PLANTED = '''
 import os, socket, subprocess, sys, threading, mmap
 import pytest
@@ -67,7 +69,7 @@ def has_ended(pid: str) -> bool:
 
 def test_every_kind_of_leak_is_caught(tmp_path: Path) -> None:
     """Each leaking test errs by name; the clean and the exempt one do not; processes are killed."""
-    check = Path(__file__).with_name("conftest.py").read_text()
+    check = (TESTS / "conftest.py").read_text()
     (tmp_path / "conftest.py").write_text(check.replace("GRACE_S = 2.0", "GRACE_S = 0.1"))
     (tmp_path / "test_planted.py").write_text(PLANTED)
     command = [sys.executable, "-m", "pytest", "-q", "-rE", "-p", "no:cacheprovider", str(tmp_path)]

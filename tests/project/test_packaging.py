@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 from launch_checks import Expected, check_launch, rows
+from locations import ROOT
 from tier_costs import count_launch
 
-ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("runtime", "checkpoint", "snapshot", "recovery", "comms", "configs", "launch")
 
 IMPORT_EVERYTHING = """

@@ -8,13 +8,12 @@ import sys
 import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 from launching import wait_for
+from locations import ROOT
 
-ROOT = Path(__file__).resolve().parents[1]
 FIRST_RESULTS = {
     "FSDP": "/guide/gpu_job/",
     "out of memory": "/reference/troubleshooting/#out-of-memory-oom",

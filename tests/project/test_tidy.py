@@ -17,12 +17,12 @@ from functools import cache, cached_property
 from pathlib import Path, PurePosixPath
 
 import pytest
+from locations import ROOT
+from module_path import MODULES
 
 import ftrain
 from ftrain._compat import current_name
 from ftrain._compat.paths import MOVED
-
-ROOT = Path(__file__).resolve().parent.parent
 
 PACKAGES = ("launch", "runtime", "recovery", "snapshot", "checkpoint", "comms", "configs")
 # Each may import itself and those after it. The public modules come first. The parser checks values
@@ -98,7 +98,7 @@ LET_OFF: dict[tuple[str, str], str] = {
         "runtime/extensions/fast_restart/cache/hooks.py",
     ): "builds subclasses of list and of module classes",
     ("patching", "runtime/base/failures.py"): "decorates ftrain's own functions",
-    ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
+    ("unfinished_marks", "tests/project/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
     ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
     (
@@ -660,5 +660,5 @@ def test_import_root_links_to_the_folders() -> None:
 
 def test_test_modules_have_distinct_names() -> None:
     """Test folders are no packages, so pytest can't import two modules of one name."""
-    names = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
+    names = Counter(path.name for path in MODULES)
     assert [name for name, count in names.items() if count > 1] == []

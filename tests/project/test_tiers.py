@@ -8,17 +8,27 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from fnmatch import filter as matching
+from collections import Counter
 
 import pytest
 import tier_costs
+from locations import ROOT, TESTS
+from module_path import MODULES
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-from tiers import AREAS, HERE, NEED_DEV_EXTRA, TABLE, assert_collected, matches, names
+from tiers import (
+    AREAS,
+    FEATURES,
+    NEED_DEV_EXTRA,
+    TABLE,
+    area_of,
+    assert_collected,
+    is_in_quick_tier,
+    names,
+)
 
-ROOT = HERE.parent
-FILES = [path.relative_to(HERE).as_posix() for path in HERE.rglob("test_*.py")]
-AREA_FILES = [pattern for area in AREAS.values() for pattern in area["files"]]
+FILES = {path.name: path for path in MODULES if path.name.startswith("test_")}
+BY_MODULE_NAME = {path.stem: path for path in MODULES}
 
 
 @pytest.mark.slow
@@ -35,25 +45,30 @@ def test_the_table_has_each_feature_that_the_readme_lists():
     assert not [name for name in listed if name not in covered]
 
 
-def test_each_end_to_end_test_is_in_an_area():
+def test_each_end_to_end_test_is_in_an_areas_folder():
     marked = re.compile(r"^(@|pytestmark = .*| +)pytest\.mark\.end_to_end", re.MULTILINE)
-    files = [file for file in FILES if marked.search((HERE / file).read_text())]
+    files = [path for path in FILES.values() if marked.search(path.read_text())]
     assert files
-    missing = [file for file in files if not matches(file, AREA_FILES)]
-    assert not missing, "add them to the `files` of an area in tests/features.toml"
+    misplaced = [path for path in files if not area_of(path)]
+    assert not misplaced, "move these files' launches to a folder in tests/end_to_end/"
+
+
+def test_no_folder_has_more_than_60_files():
+    sizes = Counter(path.parent for path in MODULES)
+    assert not [folder for folder, size in sizes.items() if size > 60], "split them by role"
 
 
 def test_the_table_has_no_mistyped_name():
-    assert {key for area in AREAS.values() for key in area} == {"files", "quick", "slow", "gpu"}
-    assert not [one for one in (*AREA_FILES, *NEED_DEV_EXTRA) if not matching(FILES, one)]
+    assert set(FEATURES) <= set(AREAS)
+    assert {key for area in FEATURES.values() for key in area} == {"quick", "slow", "gpu"}
+    assert not [pattern for pattern in NEED_DEV_EXTRA if not any(TESTS.glob(pattern))]
     for tier, feature, test in TABLE:
         file, _, function = test.partition("[")[0].partition("::")
-        assert file in FILES, f'{feature}: write ["FILE::FUNCTION"], with a file in tests/'
-        is_defined = f"def {function}(" in (HERE / file).read_text()
+        assert file in FILES, f'{feature}: write ["FILE::FUNCTION"], without the folder'
+        is_defined = f"def {function}(" in FILES[file].read_text()
         assert is_defined, f"{feature}: {file} has no function {function!r}"
-        assert file.startswith("gpu/") == (tier == "gpu"), f"{test} can't be in the {tier} tier"
-        needs_dev = matches(file, NEED_DEV_EXTRA)
-        assert tier != "quick" or not needs_dev, f"{file} is in NEED_DEV_EXTRA: use the slow tier"
+        needs_gpu = FILES[file].is_relative_to(TESTS / "gpu")
+        assert needs_gpu == (tier == "gpu"), f"{test} can't be in the {tier} tier"
 
 
 def imported_with(file, seen):
@@ -66,9 +81,8 @@ def imported_with(file, seen):
             modules = [node.module]
         for package in {module.partition(".")[0] for module in modules} - seen:
             seen.add(package)
-            for helper in (file.with_name(f"{package}.py"), HERE / f"{package}.py"):
-                if helper.exists():
-                    imported_with(helper, seen)
+            if package in BY_MODULE_NAME:
+                imported_with(BY_MODULE_NAME[package], seen)
     return seen
 
 
@@ -84,10 +98,11 @@ def test_the_quick_tier_imports_nothing_of_the_dev_extra():
         if all(canonicalize_name(one) in dev for one in distributions)
     }
     assert "transformers" in packages
-    files = [file for file in FILES if not matches(file, ("gpu/*", *NEED_DEV_EXTRA))]
-    imports = {file: imported_with(HERE / file, set()) & packages for file in files}
+    files = [path for path in FILES.values() if not path.is_relative_to(TESTS / "gpu")]
+    files = filter(is_in_quick_tier, files)
+    imports = {file: imported_with(file, set()) & packages for file in files}
     found = {file: needed for file, needed in imports.items() if needed}
-    assert not found, "add these files to NEED_DEV_EXTRA in tests/tiers.py"
+    assert not found, "add these files to NEED_DEV_EXTRA in tests/support/harness/tiers.py"
 
 
 def test_an_entry_names_its_cases_but_no_longer_name():
@@ -114,13 +129,10 @@ def test_each_dependency_is_pinned_without_an_address(file, extras):
 
 PLANTED_TABLE = """
 [one]
-files = ["test_planted.py"]
 quick.Feature = ["test_planted.py::test_job[1]"]
 slow.Feature = ["test_planted.py::test_job[2]"]
-[other]
-files = ["test_other.py"]
 """
-PLANTED = """
+PLANTED_JOBS = """
 import subprocess, sys
 from pytest import mark
 
@@ -129,6 +141,12 @@ from pytest import mark
 def test_job(launches):
     for _ in range(launches):
         subprocess.run([sys.executable, "ftrain", "launch"], check=True)
+
+def test_beside_a_job(): pass
+"""
+PLANTED_RULES = """
+import subprocess, sys
+from pytest import mark
 
 def test_unmarked():
     subprocess.run(["sh", "-c", '"$0" -u ./torchrun', sys.executable], check=True)
@@ -145,16 +163,22 @@ def test_soak(): pass
 @pytest.fixture
 def planted(tmp_path, cold_start):
     """Runs a small suite with the plugins. Its ftrain only starts its torchrun, which is empty."""
-    for name in ("tiers.py", "tier_costs.py"):
-        shutil.copy(HERE / name, tmp_path)
+    for name in ("tiers", "tier_costs"):
+        shutil.copy(BY_MODULE_NAME[name], tmp_path)
+    (tmp_path / "locations.py").write_text(
+        f"import pathlib\nTESTS = pathlib.Path({str(tmp_path)!r})"
+    )
     (tmp_path / "features.toml").write_text(PLANTED_TABLE)
-    (tmp_path / "test_planted.py").write_text(PLANTED)
-    (tmp_path / "test_other.py").write_text("raise ImportError('of another area')")
+    for area in ("one", "other"):
+        (tmp_path / "end_to_end" / area).mkdir(parents=True)
+    (tmp_path / "end_to_end/one/test_planted.py").write_text(PLANTED_JOBS)
+    (tmp_path / "end_to_end/other/test_other.py").write_text("def test_of_another_area(): pass")
+    (tmp_path / "test_rules.py").write_text(PLANTED_RULES)
     (tmp_path / "ftrain").write_text("import os, sys; os.execl(*[sys.executable] * 2, 'torchrun')")
     (tmp_path / "torchrun").touch()
 
     def run(*options):
-        command = [sys.executable, "-m", "pytest", "-p", "tiers", "-p", "tier_costs", "--area=one"]
+        command = [sys.executable, "-m", "pytest", "-p", "tiers", "-p", "tier_costs"]
         command += ["--costs=costs", *options]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
         records = map(json.loads, (tmp_path / "costs").read_text().splitlines())
@@ -169,6 +193,8 @@ def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
         "job[1]": ("quick", 1),
         "job[2]": ("slow", 2),
         "job[3]": ("extended", 3),
+        "beside_a_job": ("slow", 0),
+        "of_another_area": ("slow", 0),
         "unmarked": ("quick", 1),
         "busy": ("slow", 0),
         "soak": ("soak", 0),
@@ -180,6 +206,10 @@ def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
 
 def test_a_tier_runs_only_its_tests(planted):
     assert list(planted("--tier=extended")[1]) == ["job[3]"]
+
+
+def test_an_area_runs_only_its_tests(planted):
+    assert list(planted("--area=other")[1]) == ["of_another_area"]
 
 
 @pytest.mark.parametrize(("tier", "budget"), [("quick", 20), ("slow", 230), ("gpu", 50)])

@@ -4,7 +4,7 @@ An observer follows the steps without being part of their state machine.  It reg
 ``@observer``, sees the lifecycle as a read-only ``StepView`` or as a ``StepControl``, and can
 object to a rollback.  It lives for one generation.  Each Python call in a step costs microseconds,
 because the caches are cold, so observers mute the events that they don't need.
-``tests/runtime/step/test_quiet_steps.py`` counts the calls.
+``tests/end_to_end/snapshots/test_quiet_steps.py`` counts the calls.
 
 - ``base.py``: ``StepObserver``, the events of a step, and how observers register for them.
 - ``views.py``: ``StepView`` and ``StepControl``.

@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import ExitStack
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, libraries_for, start_python
+from framework_runs import FRAMEWORKS, JOBS, libraries_for, start_python
 from launch_checks import ANY_CHECKS
 from launching import FTRAIN, Launch, launched
 from s3_server import free_port
@@ -22,7 +22,7 @@ KEPT = "this launch keeps the saved weights, optimizer state, random state and d
 
 @pytest.mark.slow
 def test_one_change_between_two_launches(tmp_path, warm_imports):
-    shutil.copy(HERE / "changes_job.py", tmp_path / "train.py")
+    shutil.copy(JOBS / "changes_job.py", tmp_path / "train.py")
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with warm_imports(*FRAMEWORKS), start_python(tmp_path, **output) as job:
         shown = job.communicate()[0]
@@ -92,7 +92,7 @@ def check_unfinished(runs, plain, earlier_samples):
 
 def plain_folds(folder, *arguments):
     folder.mkdir()
-    shutil.copy(HERE / "folds_job.py", folder / "train.py")
+    shutil.copy(JOBS / "folds_job.py", folder / "train.py")
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GROUP_RANK": "0"}
     shared |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": "plain"}
     with ExitStack() as stack:
@@ -129,7 +129,7 @@ def ftrain(*arguments):
 )
 def test_folds_end_as_without_ftrain(tmp_path, warm_imports, framework, skips, layout):
     arguments = framework, skips, "kill:0:end", "kill:1:6", "stop:2:3"
-    source = (HERE / "folds_job.py").read_text()
+    source = (JOBS / "folds_job.py").read_text()
     with warm_imports(*libraries_for(framework)):
         expected = plain_folds(tmp_path / "plain", framework, skips)
         options = {"arguments": arguments, "checks": ["unchecked", "exact"]}
@@ -273,7 +273,7 @@ def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
     for name in ("CACHE", "CONFIG", "DATA"):
         monkeypatch.setenv(f"WANDB_{name}_DIR", str(tmp_path / "home"))
     monkeypatch.setenv("WANDB_MODE", "offline")
-    shutil.copy(HERE / "hydra_job.py", tmp_path / "train.py")
+    shutil.copy(JOBS / "hydra_job.py", tmp_path / "train.py")
     with warm_imports(*libraries_for("lightning")):
         with monkeypatch.context() as patch:
             patch.setenv("STOP_AT", "3")

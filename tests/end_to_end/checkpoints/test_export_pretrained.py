@@ -2,15 +2,12 @@
 
 import importlib.util
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
-
-sys.path.append(str(Path(__file__).parents[2] / "integrations"))
 from framework_runs import FRAMEWORKS, start_python
+from locations import SCRIPTS
 
-JOB = Path(__file__).with_name("pretrained_job.py")
+JOB = SCRIPTS / "frameworks/pretrained_job.py"
 
 
 @pytest.mark.end_to_end

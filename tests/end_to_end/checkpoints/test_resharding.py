@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from forked_script import FORKED, imported
 from forked_script import run as run_script
+from locations import SCRIPTS
 from s3_server import free_port
 
-JOB = Path(__file__).with_name("layouts_job.py")
+JOB = SCRIPTS / "pytorch/layouts_job.py"
 Result = dict[str, Any]
 
 

@@ -1,12 +1,11 @@
 """``launch.global_accumulation``: resized jobs train as one process with the global batch does."""
 
-import sys
-from pathlib import Path
-
 import pytest
 import torch
 from elastic_job import sizes
+from framework_runs import libraries_for, start_python
 from launching import launched, rows, wait_for
+from locations import SCRIPTS
 from test_elastic import OPTIONS, node_down
 from torch.utils.data import DataLoader
 
@@ -16,11 +15,7 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.recovery.injection.coordinator_hold import let_go
 
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-
-from framework_runs import libraries_for, start_python
-
-SOURCE = Path(__file__).with_name("constant_batch_job.py").read_text()
+SOURCE = (SCRIPTS / "pytorch/constant_batch_job.py").read_text()
 
 
 def start(folder, monkeypatch, kind, nodes, total, epochs, *tokens):

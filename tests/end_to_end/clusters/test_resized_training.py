@@ -1,22 +1,18 @@
 """Real resizes keep the schedule on its course, and say what they have done to the updates."""
 
 import itertools
-import sys
-from pathlib import Path
 
 import pytest
 from elastic_job import sizes
+from framework_runs import libraries_for
 from launching import launched, rows, wait_for
+from locations import SCRIPTS
 from test_elastic import OPTIONS, node_down
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.recovery.injection.coordinator_hold import let_go
 
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-
-from framework_runs import libraries_for
-
-SOURCE = Path(__file__).with_name("sized_job.py").read_text()
+SOURCE = (SCRIPTS / "pytorch/sized_job.py").read_text()
 BASE = 0.01
 
 

@@ -1,14 +1,8 @@
 """Jobs whose script splits its data by rank, launched on 2, 1 and 3 ranks within one epoch."""
 
-import sys
-from pathlib import Path
-
 import pytest
-from launching import launched, rows
-
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-
 from framework_runs import libraries_for
+from launching import launched, rows
 
 SOURCE = """
 import json, os

@@ -5,13 +5,13 @@ import importlib.util
 import json
 import re
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
 import stored_job
 import torch
 from forked_script import DEEPSPEED, imported, python
+from framework_runs import FRAMEWORKS
 from launching import run_launch
 from store_run import (
     HOST,
@@ -26,9 +26,6 @@ from store_run import (
 
 from ftrain.launch.cli import main
 from ftrain.runtime.deepspeed import complete_tags, export, verify
-
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-from framework_runs import FRAMEWORKS
 
 CHECKPOINTS = {
     "kept": "run",

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 from framework_runs import FRAMEWORKS, LIGHTNING_ONLY, killed, plain, start_python
+from locations import SCRIPTS
 from stream_cases import SIZE, build, numbers, write_files
 from stream_positions_job import CASES, SEEDED_FROM_THE_CLOCK
 
 from ftrain.runtime.state.data.position import open_data
 
-HERE = Path(__file__).parent
 JOB = "streams_job.py"
 REPLAYS = "a restart will load the epoch again"
 INEXACT = "batches into an epoch will repeat or leave out samples"
@@ -66,8 +66,8 @@ def read_positions(folder, library, *cases):
     package = {"litdata": "litdata", "mosaic": "streaming"}.get(library)
     if package and not os.environ.get("CI") and find_spec(package) is None:
         pytest.skip("needs `pip install --no-deps -r .ci/requirements-no-deps.txt`")
-    (folder / "train.py").write_text((HERE / "stream_positions_job.py").read_text())
-    shutil.copy(HERE / "stream_cases.py", folder)
+    (folder / "train.py").write_text((SCRIPTS / "frameworks/stream_positions_job.py").read_text())
+    shutil.copy(SCRIPTS / "frameworks/stream_cases.py", folder)
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with start_python(folder, library, *cases, **output) as job:
         try:

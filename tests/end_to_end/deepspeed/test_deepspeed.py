@@ -17,12 +17,13 @@ from typing import Any
 import pytest
 from forked_script import DEEPSPEED, FORKED, imported
 from forked_script import run as run_script
+from locations import SCRIPTS
 from s3_server import free_port
 
 from ftrain.comms.errors import CorruptionError, RestoreError
 from ftrain.runtime.deepspeed import complete_tags, export, verify
 
-JOB = Path(__file__).with_name("deepspeed_job.py")
+JOB = SCRIPTS / "frameworks/deepspeed_job.py"
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),

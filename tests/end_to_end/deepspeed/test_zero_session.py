@@ -3,20 +3,16 @@
 import importlib.util
 import json
 import shutil
-import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from forked_script import DEEPSPEED
+from framework_runs import FRAMEWORKS, start_python
 from launching import run_launch
+from locations import ROOT, SCRIPTS
 from s3_server import free_port
 
-sys.path.append(str(Path(__file__).parents[2] / "integrations"))
-from framework_runs import FRAMEWORKS, start_python
-
-HERE = Path(__file__).parent
-JOB, CHECKS = HERE / "zero_session_job.py", HERE / "zero_checks_job.py"
+JOB, CHECKS = SCRIPTS / "frameworks/zero_session_job.py", SCRIPTS / "frameworks/zero_checks_job.py"
 pytestmark = [
     pytest.mark.timeout(400),
     pytest.mark.skipif(
@@ -126,7 +122,7 @@ def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
 
 @pytest.mark.end_to_end
 def test_the_example_learns_through_a_kill(tmp_path):
-    example = HERE.parents[2] / "examples" / "deepspeed_zero.py"
+    example = ROOT / "examples" / "deepspeed_zero.py"
     faults = ("faults=kill_rank", "faults.at_step=20")
     shown, (incident,) = launch(
         tmp_path, "--nproc-per-node=2", *faults, example, "--steps=60", checks="exact"
@@ -141,7 +137,7 @@ def test_the_example_learns_through_a_kill(tmp_path):
 @pytest.mark.end_to_end
 def test_the_checkpoint_engine_reports_where_a_script_without_a_session_resumes(tmp_path):
     options = ("--stage", "3", "--accumulate", "2", "--save-every", "5", "--wait-at", "5")
-    job = (HERE / "deepspeed_job.py", *options, "--folder", "tags", "--out", "out")
+    job = (SCRIPTS / "frameworks/deepspeed_job.py", *options, "--folder", "tags", "--out", "out")
     faults = ("faults=kill_rank", "faults.rank=1", "faults.at_step=8", "faults.phase=optimizer")
     shown, (incident,) = launch(tmp_path, "--nproc-per-node", "2", *faults, *job)
     lost = incident["step"] - 5

@@ -4,17 +4,17 @@ import json
 import os
 import re
 import signal
-from pathlib import Path
 
 import pytest
 from in_place_runs import plain_pytorch, results
 from launching import PATIENT, launched, wait_for
+from locations import SCRIPTS
 
 from ftrain.recovery.node_file import node_file_path, read_node_file
 
 pytestmark = pytest.mark.end_to_end
 
-SOURCE = Path(__file__).with_name("planned_job.py").read_text()
+SOURCE = (SCRIPTS / "pytorch/planned_job.py").read_text()
 AT, TOTAL = 201, 330
 DRAIN = "launch.drain=true", "launch.stop_grace_s=300"
 SPARE = "--local-nodes=2", "--spares=1"

@@ -1,14 +1,14 @@
 """In most steps of a healthy job, no ftrain function runs for a collective."""
 
 import json
-from pathlib import Path
 
 import pytest
 from launching import launched
+from locations import SCRIPTS
 
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 
-JOB = Path(__file__).with_name("counted_job.py")
+JOB = SCRIPTS / "pytorch/counted_job.py"
 KERNEL = "ftrain.runtime.extensions.diagnosis.hooks:begin"
 
 

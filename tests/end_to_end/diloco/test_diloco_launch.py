@@ -13,9 +13,10 @@ import pytest
 import torch
 from diloco_fleet import Reference, check_history, final_weights, log, settings
 from launching import launched, wait_for
+from locations import ROOT
 
 SOURCE = Path(job.__file__).read_text()
-EXAMPLE = Path(__file__).parents[2] / "examples" / "llama" / "train.py"
+EXAMPLE = ROOT / "examples" / "llama" / "train.py"
 FLEET = ("--replica-groups", "2", "fleet.gather_s=120", "fleet.silence_s=10")
 OUTER = ("diloco.inner_steps=4", "diloco.outer_lr=0.7", "diloco.outer_momentum=0.6")
 

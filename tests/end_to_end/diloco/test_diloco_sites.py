@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sys
 from collections import Counter
-from pathlib import Path
 
 import diloco_job as job
 import pytest
@@ -15,12 +13,10 @@ import torch
 from diloco_fleet import Reference, check_history, final_weights, fleet_in, log, settings
 from diloco_replay import exchanges, replay
 from launching import PATIENT, rows, wait_for
+from test_node_namespaces import hosts  # noqa: F401
 
 from ftrain.launch.reporting.report import show_report
 from ftrain.launch.reporting.status import show_status
-
-sys.path.append(str(Path(__file__).parents[1] / "launch"))
-from test_node_namespaces import hosts  # noqa: F401
 
 soak = pytest.mark.soak
 SITES = {0: {"ranks": 1}, 1: {"ranks": 2, "parallel": "fsdp"}, 2: {"ranks": 3, "parallel": "ddp"}}

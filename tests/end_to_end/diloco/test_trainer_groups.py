@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import groups_model
 import pytest
 import torch
-from framework_runs import FRAMEWORKS, HERE, _prepare, plain
+from framework_runs import FRAMEWORKS, JOBS, _prepare, plain
 from launching import launched, rows, wait_for
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader, WeightedRandomSampler
@@ -85,7 +85,7 @@ def warm(warm_imports):
 def in_groups(folder, *tokens, **options):
     """The two groups' common result, and what the launch showed."""
     _prepare(folder, "groups_job.py", options)
-    shutil.copy(HERE / "groups_model.py", folder)
+    shutil.copy(JOBS / "groups_model.py", folder)
     source = (folder / "train.py").read_text()
     tokens = ("--replica-groups=2", "launch.threads_per_rank=1", *FLEET, *tokens)
     if options.get("stop_at"):  # and resume
@@ -137,7 +137,7 @@ def test_two_unchanged_groups_train_as_two_ranks_do(tmp_path, warm, trainer):
     options = {"trainer": trainer, "scaler": trainer == "lightning"}
     options |= {"stop_at": 2, "pause_at": 6} if trainer == "huggingface" else {}
     (tmp_path / "plain").mkdir()
-    shutil.copy(HERE / "groups_model.py", tmp_path / "plain")
+    shutil.copy(JOBS / "groups_model.py", tmp_path / "plain")
     expected = plain(tmp_path / "plain", "groups_job.py", **options)[0]
     found, _ = in_groups(folder := tmp_path / "groups", "--attach", **options)
     assert found["steps"] == expected["steps"] == 9

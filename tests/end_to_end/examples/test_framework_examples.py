@@ -2,17 +2,14 @@
 
 import os
 import re
-import sys
-from pathlib import Path
 from pydoc_data.topics import topics
 
 import pytest
-from launching import rows, run_launch
-
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
 from framework_runs import libraries_for, start_python
+from launching import rows, run_launch
+from locations import ROOT
 
-EXAMPLES = Path(__file__).parents[2] / "examples" / "frameworks"
+EXAMPLES = ROOT / "examples" / "frameworks"
 TINY_MODEL = """
 import transformers as hf
 hf.set_seed(0)

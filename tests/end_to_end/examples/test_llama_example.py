@@ -12,8 +12,9 @@ from types import ModuleType
 
 import pytest
 import torch
+from locations import ROOT
 
-SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "llama" / "train.py"
+SCRIPT = ROOT / "examples" / "llama" / "train.py"
 
 
 @pytest.fixture(scope="module")

@@ -3,13 +3,13 @@
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from launch_checks import Expected, check_launch
 from launching import SETTINGS
+from locations import ROOT
 
-PAGE = Path(__file__).resolve().parents[1] / "docs/guide/tutorial.md"
+PAGE = ROOT / "docs/guide/tutorial.md"
 # The installed commands would start cold.
 COMMANDS = f"""
 ftrain() {{ "{sys.executable}" -m ftrain.launch.cli "$@"; }}

@@ -1,6 +1,6 @@
 """SIGKILL at any moment of a job that saves all the time: nothing published is torn or lost.
 
-``pytest -m soak tests/chaos/test_durable_kills.py -s`` kills 200 times.
+``pytest -m soak tests/end_to_end/faults/test_durable_kills.py -s`` kills 200 times.
 """
 
 from __future__ import annotations

@@ -7,10 +7,10 @@ import signal
 import subprocess
 import sys
 from html.parser import HTMLParser
-from pathlib import Path
 
 import pytest
 from launch_checks import Expected, check_launch
+from locations import SCRIPTS
 
 from ftrain.launch.cli.commands import main
 from ftrain.launch.exploration.trial import Limits, OutOfTime, TrialRun
@@ -21,7 +21,7 @@ from ftrain.recovery.protocol.exploration.probes import INJECTABLE, first_probe,
 from ftrain.recovery.protocol.exploration.search import Search
 from ftrain.recovery.protocol.exploration.trace import Occurrence, Trace
 
-JOB = str(Path(__file__).with_name("explored_job.py"))
+JOB = str(SCRIPTS / "pytorch/explored_job.py")
 FTRAIN = [sys.executable, "-m", "ftrain.launch.cli"]
 SOME_FAULTS = "rank_crash,rank_hang,snapshot_manager_restart,slow_snapshot_manager"
 
@@ -123,7 +123,7 @@ def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, optio
     ids=["one fault", "four faults"],
 )
 def test_a_replacement_that_causes_overload_is_found(tmp_path, faults, cycle):
-    folders = [str(Path(__file__).with_name("overload")), os.environ.get("PYTHONPATH")]
+    folders = [str(SCRIPTS / "overload"), os.environ.get("PYTHONPATH")]
     variant = os.pathsep.join(filter(None, folders))
     paths = dict.fromkeys({"PYTHONPATH", *(os.environ.keys() & {"WARM_START_PATH"})}, variant)
     fixed = "snapshot.every_steps=1", "snapshot.overhead_max=1"  # however long a trial lasts

@@ -5,16 +5,16 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 from launch_checks import FAILED_FEATURE
 from launching import run_launch
+from locations import ROOT, SCRIPTS
 
 from ftrain.runtime.base.patching.catalog import OPTIONAL
 
-JOB = Path(__file__).with_name("features_job.py")
-PAGE = Path(__file__).parents[2] / "docs/reference/patches.md"
+JOB = SCRIPTS / "pytorch/features_job.py"
+PAGE = ROOT / "docs/reference/patches.md"
 IN_RANKS = OPTIONAL.keys() - {"warm_spares"}  # test_survivors.py has a spare whose warm-up fails
 pytestmark = pytest.mark.end_to_end
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from documented_ports import scripts, under_torchrun, with_kills
 from framework_runs import (
-    HERE,
+    JOBS,
     LIGHTNING_ONLY,
     actions,
     assert_same_but,
@@ -71,7 +71,7 @@ def test_fsdp2_with_two_optimizers_skips_an_update_and_survives_a_kill(tmp_path)
 
 
 def test_loaders_released_runs_and_refusals(tmp_path):
-    shutil.copy(HERE / "fabric_loaders_job.py", tmp_path / "train.py")
+    shutil.copy(JOBS / "fabric_loaders_job.py", tmp_path / "train.py")
     with start_python(tmp_path, stderr=subprocess.PIPE, text=True) as job:
         shown = job.communicate()[1]
     assert job.returncode == 0, shown

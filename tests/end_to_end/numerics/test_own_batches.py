@@ -7,17 +7,17 @@ import subprocess
 import sys
 from contextlib import ExitStack, nullcontext
 from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 from forked_script import DEEPSPEED
 from launching import run_launch
+from locations import SCRIPTS
 from s3_server import free_port
 
 from ftrain.launch.cli import main
 from ftrain.launch.coordinator.state import RecoveryStore
 
-JOB = Path(__file__).with_name("own_batches_job.py")
+JOB = SCRIPTS / "pytorch/own_batches_job.py"
 SKIP, REWIND = "numerics=skip", "numerics=rewind"
 needs_deepspeed = pytest.mark.skipif(find_spec("deepspeed") is None, reason="no deepspeed")
 

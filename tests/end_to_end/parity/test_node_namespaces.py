@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from launching import INTERVAL, Launch, rows, wait_for
+from locations import SCRIPTS
 from own_host import on_host
 from sharded_job import SOURCE, ShardedRun, read_losses
 
@@ -22,7 +23,7 @@ from ftrain.comms.monitoring.events import read_events
 
 NODES, SPARES, STEPS, PAUSE_S = 3, 1, 150, 0.05
 SECRET = "correct horse battery staple, and more"
-SCRIPT = Path(__file__).with_name("replicas_job.py")
+SCRIPT = SCRIPTS / "fleets/replicas_job.py"
 
 
 def ip(*words: str, check: bool = True) -> str:

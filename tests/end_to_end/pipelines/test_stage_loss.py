@@ -1,15 +1,15 @@
 """Real faults in launched pipelines.  Every restore is checked against what the ranks recorded."""
 
 import re
-from pathlib import Path
 
 import pytest
 import torch
 from launching import INTERVAL, PATIENT, launched, run_launch
+from locations import ROOT, SCRIPTS
 from pipeline_model import batches
 from torch.testing import assert_close
 
-HERE = Path(__file__).parent
+JOBS = SCRIPTS / "pipelines"
 EXACT = {"atol": 0, "rtol": 0}
 LLAMA = ("transformers.models.llama.modeling_llama", "transformers.models.auto.modeling_auto")
 
@@ -28,7 +28,7 @@ class Run:
         self.sharded = bool(job.get("shard"))
         self.how = next((t.split("=")[1] for t in tokens if "recovery.rebuild" in t), "average")
         folder.mkdir(exist_ok=True)
-        source = f"import sys; sys.path.append({str(HERE)!r}); import pipeline_job\n"
+        source = f"import sys; sys.path.append({str(JOBS)!r}); import pipeline_job\n"
         source += f"pipeline_job.main({steps}, stages={stages}, **{job})"
         place = f"--local-nodes={nodes}", f"--nproc-per-node={per_node}"
         tokens += (f"faults.schedule=[{','.join(faults)}]",)
@@ -188,11 +188,10 @@ def test_a_sharded_llama_is_rebuilt_in_the_other_ways(tmp_path, warm_imports, ho
 
 @pytest.mark.end_to_end
 def test_the_documented_command(tmp_path):
-    root = HERE.parents[1]
     line = re.search(
-        r"^ftrain launch (.*)", (root / "docs/reference/pipelines.md").read_text(), re.MULTILINE
+        r"^ftrain launch (.*)", (ROOT / "docs/reference/pipelines.md").read_text(), re.MULTILINE
     )
-    words = [str(root / word) if word.endswith(".py") else word for word in line[1].split()]
+    words = [str(ROOT / word) if word.endswith(".py") else word for word in line[1].split()]
     words += "--seq=8", "--microbatches=4"
     shown = run_launch(tmp_path, *words, script=None, settings=PATIENT).shown
     assert "Stage 2 is approximate" in shown

@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 import torch
 from batch_job import RATE, samples
+from locations import SCRIPTS
 from test_replica_groups import Fleet
 
 COUNT = 2048
 
 
 class BatchFleet(Fleet):
-    script = Path(__file__).with_name("batch_job.py")
+    script = SCRIPTS / "fleets/batch_job.py"
 
 
 def last_of_steps(fleet: Fleet, groups: int) -> dict[int, dict[str, Any]]:

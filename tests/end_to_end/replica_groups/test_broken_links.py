@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+from locations import SCRIPTS
 from test_fleet_benchmarks import BENCHMARKS
 
 SOAK, SLOW = pytest.mark.soak, pytest.mark.slow
-JOB = Path(__file__).with_name("broken_link_job.py")
+JOB = SCRIPTS / "fleets/broken_link_job.py"
 
 
 @pytest.mark.end_to_end

@@ -5,13 +5,9 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from launching import Launch, launched, wait_for
-
-sys.path.append(str(Path(__file__).parents[1] / "comms/fleet"))
-
 from networks import benchmark
 
 pytestmark = pytest.mark.end_to_end

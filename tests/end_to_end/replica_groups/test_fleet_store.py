@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from etcd_server import EtcdCluster, EtcdNode
 from launching import wait_for
+from locations import SCRIPTS
 from s3_server import free_port
 from secured_etcd import PASSWORD, USER, secured_etcd
 from test_replica_groups import COORDINATOR, Fleet, joined
@@ -26,7 +27,7 @@ from ftrain.recovery.injection.coordinator_hold import hold_coordinator, let_go
 class GroupedFleet(Fleet):
     """Of groups with several ranks."""
 
-    script = Path(__file__).with_name("grouped_job.py")
+    script = SCRIPTS / "fleets/grouped_job.py"
 
 
 ENDLESS = ("--steps", "1000000", "--pause", "0.08")  # faster steps only cost CPU time

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from locations import SCRIPTS
 from s3_server import free_port
 from test_replica_groups import Fleet, joined
 
@@ -22,7 +23,7 @@ Rows = dict[tuple[int, int], list[dict[str, Any]]]
 class GroupedFleet(Fleet):
     """Two groups of two ranks; the logs are named by group and rank."""
 
-    script = Path(__file__).with_name("grouped_job.py")
+    script = SCRIPTS / "fleets/grouped_job.py"
 
     def __init__(
         self, folder: Path, *script: str, groups: int = 2, options: tuple[str, ...] = ()

@@ -16,13 +16,14 @@ from typing import Any
 
 import pytest
 from launching import Launch, launched, rows, run_launch, wait_for, with_settings
+from locations import SCRIPTS
 from s3_server import free_port
 from small_disk import small_disk
 
 from ftrain.launch.cli import main
 
 SOAK = pytest.mark.soak
-SCRIPT = Path(__file__).with_name("replicas_job.py")
+SCRIPT = SCRIPTS / "fleets/replicas_job.py"
 COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # A group that gets no core for a moment is not lost.
 SETTINGS = ("fleet.silence_s=3", "launch.threads_per_rank=1")

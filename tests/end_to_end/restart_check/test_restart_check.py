@@ -5,10 +5,10 @@ import os
 import re
 import signal
 import time
-from pathlib import Path
 
 import pytest
 from launching import launched, wait_for
+from locations import SCRIPTS
 
 from ftrain.launch.cli import main
 
@@ -34,7 +34,7 @@ DROPPED = {
 
 
 def source(attempts, **options):
-    folder = str(Path(__file__).parent)
+    folder = str(SCRIPTS / "pytorch")
     call = f"checked_job.run({list(attempts)!r}, **{options!r})"
     return f"import sys\nsys.path.insert(0, {folder!r})\nimport checked_job\n{call}\n"
 

@@ -4,11 +4,11 @@ import re
 from subprocess import PIPE, STDOUT
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, start_python
+from framework_runs import FRAMEWORKS, JOBS, start_python
 from launching import launched
 from s3_server import free_port
 
-JOB = (HERE / "unsaved_job.py").read_text()
+JOB = (JOBS / "unsaved_job.py").read_text()
 NAMED = {
     "transformers": "Cooling._temperature",
     "lightning": "Net.previous Decay.epochs",

@@ -1,9 +1,8 @@
 """A launch names unsaved values once, whatever the number of ranks and restarts."""
 
-from pathlib import Path
-
 import pytest
 from launching import launched, run_launch
+from locations import ROOT
 
 SCRIPT = """
 import os, signal, torch, ftrain
@@ -79,7 +78,7 @@ def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp
     ("example", "ranks"), [("train.py", 1), pytest.param("pipeline.py", 2, marks=pytest.mark.soak)]
 )
 def test_the_llama_examples_draw_no_warning(tmp_path, example, ranks):
-    script = Path(__file__).parents[2] / "examples" / "llama" / example
+    script = ROOT / "examples" / "llama" / example
     options = ["--steps=6", "--seq=8", "--device=cpu", f"--cache={tmp_path}"]
     launch = run_launch(tmp_path, f"--nproc-per-node={ranks}", script=script, arguments=options)
     assert [one.read_text() for one in launch.run_dir.glob("state/unsaved/*")] == [""]

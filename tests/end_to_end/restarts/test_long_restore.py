@@ -2,13 +2,13 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from in_place_runs import IN_PLACE
 from launching import run_launch
+from locations import SCRIPTS
 
-JOB = Path(__file__).with_name("long_restore_job.py")
+JOB = SCRIPTS / "pytorch/long_restore_job.py"
 RANKS = "--nproc-per-node=2", "snapshot.chunk_bytes=65536"
 KILL = "faults.kind=sigkill", "faults.rank=1", "faults.at_step=8"
 LONG = "attempt {} took longer than the timeout"

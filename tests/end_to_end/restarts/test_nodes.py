@@ -5,16 +5,16 @@ from __future__ import annotations
 import os
 import re
 import signal
-from pathlib import Path
 
 import pytest
 from launching import Launch, run_launch, wait_for
+from locations import SCRIPTS
 from serving import gone
 
 from ftrain.recovery.node_file import node_file_path, read_node_file
 
 # It records no fingerprints.
-STEPPER = {"script": Path(__file__).with_name("stepper.py"), "checks": "unchecked"}
+STEPPER = {"script": SCRIPTS / "pytorch/stepper.py", "checks": "unchecked"}
 
 
 def running(launch, node=0, after=0):

@@ -1,11 +1,7 @@
 """Under ``ftrain launch``, a restart initializes only the weights that it needs."""
 
-import sys
-
 import pytest
-from framework_runs import FRAMEWORKS, HERE
-
-sys.path.append(str(HERE.parent / "launch"))
+from framework_runs import FRAMEWORKS
 from initial_weights_runs import ALL, EMBEDDING, REPLICATED, SUMMED, TEACHER, fills
 
 pytestmark = pytest.mark.end_to_end

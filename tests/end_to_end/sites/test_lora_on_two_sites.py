@@ -6,12 +6,9 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 from pydoc_data.topics import topics
 
 import pytest
-
-sys.path.extend(str(Path(__file__).parents[1] / name) for name in ("integrations", "comms/fleet"))
 from framework_runs import FRAMEWORKS, start_python
 from launching import launched, rows, wait_for
 from networks import benchmark

@@ -2,14 +2,14 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from launching import run_launch
+from locations import SCRIPTS
 
 from ftrain.checkpoint.storage.durable import DurableStore
 
-JOB = Path(__file__).with_name("writes_job.py")
+JOB = SCRIPTS / "pytorch/writes_job.py"
 
 
 def run(folder, *command):

@@ -3,9 +3,9 @@
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+from locations import SCRIPTS
 
 from ftrain.launch.cli import main
 
@@ -14,7 +14,7 @@ CASES = ("evaluated", "flat", "upcast")
 
 @pytest.mark.end_to_end
 def test_a_run_resumes_exactly_but_is_neither_resized_nor_exported(tmp_path, capsys):
-    job = Path(__file__).with_name("fsdp1_job.py")
+    job = SCRIPTS / "pytorch/fsdp1_job.py"
     subprocess.run([sys.executable, job, *CASES], cwd=tmp_path, check=True)
     found = {path.stem: json.loads(path.read_text()) for path in tmp_path.glob("*.json")}
     for case in CASES:

@@ -5,18 +5,18 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 import torch
 from launching import run_launch
+from locations import SCRIPTS
 from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
 from ftrain.launch.cli import main
 
 pytestmark = pytest.mark.end_to_end
-JOB = str(Path(__file__).with_name("optimizers_job.py"))
+JOB = str(SCRIPTS / "pytorch/optimizers_job.py")
 
 
 @pytest.fixture(autouse=True)

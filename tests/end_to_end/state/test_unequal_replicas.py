@@ -4,18 +4,18 @@ import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
 from launching import run_launch
+from locations import SCRIPTS
 
 from ftrain.launch.cli import main
 from ftrain.runtime.state.replication import Unequal
 from ftrain.runtime.step.observers.replica_comparison import compare
 
-JOB = Path(__file__).with_name("unequal_job.py")
+JOB = SCRIPTS / "pytorch/unequal_job.py"
 KINDS = ("equal", "averaged", "own_rate", "hook", "local_sgd", "declared")
 TORCHRUN = ("torch.distributed.run", "--standalone", "--nproc-per-node=2", JOB)
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 from launching import run_launch
+from locations import SCRIPTS
 
 pytestmark = pytest.mark.end_to_end
 
-JOB = Path(__file__).with_name("zero_job.py")
+JOB = SCRIPTS / "pytorch/zero_job.py"
 
 
 def launch(folder, ranks=2, *tokens, **options):

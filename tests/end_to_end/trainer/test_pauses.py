@@ -4,7 +4,7 @@ import shutil
 from subprocess import PIPE, STDOUT
 
 import pytest
-from framework_runs import HERE, libraries_for, start_python
+from framework_runs import JOBS, libraries_for, start_python
 from launching import launched
 
 pytestmark = pytest.mark.end_to_end
@@ -49,7 +49,7 @@ else:
 
 @pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 def test_only_limits_and_early_stopping_end_a_run(tmp_path, warm_imports, trainer):
-    shutil.copy(HERE / "pauses_job.py", tmp_path / "train.py")
+    shutil.copy(JOBS / "pauses_job.py", tmp_path / "train.py")
     output = {"stdout": PIPE, "stderr": STDOUT, "text": True}
     with warm_imports(*libraries_for(trainer)), start_python(tmp_path, trainer, **output) as job:
         shown = job.communicate()[0]

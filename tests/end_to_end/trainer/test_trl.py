@@ -10,8 +10,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, cold_frameworks, start_python
+from framework_runs import FRAMEWORKS, cold_frameworks, start_python
 from launching import Launch, run_launch, wait_for
+from locations import TESTS
 
 from ftrain.launch.agent.rank_environment import server_environment
 
@@ -62,7 +63,7 @@ def _warm(warm_imports):
 @pytest.fixture(scope="module")
 def inputs(tmp_path_factory, _warm):
     folder = tmp_path_factory.mktemp("trl")
-    (folder / "train.py").write_text((HERE / "trl_inputs.py").read_text())
+    (folder / "train.py").write_text((TESTS / "support/samples/trl_inputs.py").read_text())
     with start_python(folder) as process:
         assert process.wait() == 0
     return folder

@@ -7,7 +7,7 @@ from megatron.core import optimizer
 from megatron.core.datasets import utils
 from megatron.core.optimizer import distrib_optimizer
 
-sys.path.append(str(Path(__file__).parents[1]))
+sys.path.append(str(Path(__file__).parents[2] / "scripts/frameworks"))
 import te_stand_ins as te
 
 

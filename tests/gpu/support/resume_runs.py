@@ -6,11 +6,10 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
-from pathlib import Path
 
 from launching import INTERVAL, Launch, wait_for
+from locations import GPU_SCRIPTS
 
-HERE = Path(__file__).parent
 # DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
 STEPS, FAULT_AT, CHECKPOINT_AT = 20, 8, 5
 STEPS_WITHOUT_DDP = 14  # the last three come after the restart check
@@ -38,7 +37,9 @@ def torchrun(folder, script, cases, ranks=2, **options):
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     with (
         (folder / "torchrun.log").open("w") as log,
-        subprocess.Popen([*command, HERE / script], cwd=folder, stdout=log, stderr=log) as process,
+        subprocess.Popen(
+            [*command, GPU_SCRIPTS / script], cwd=folder, stdout=log, stderr=log
+        ) as process,
     ):
         try:
             assert process.wait(TIMEOUT_S) == 0, (folder / "torchrun.log").read_text()
@@ -48,7 +49,7 @@ def torchrun(folder, script, cases, ranks=2, **options):
 
 
 def launching(folder, script, *tokens, **options):
-    return Launch(folder, *tokens, script=HERE / script, env=DELAYS, **options)
+    return Launch(folder, *tokens, script=GPU_SCRIPTS / script, env=DELAYS, **options)
 
 
 def kill_all(launch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from locations import ROOT
 
 from ftrain.launch.cli import main
 from ftrain.launch.cli.reproducibility import find_obstacles
@@ -61,5 +62,5 @@ def test_ordinary_lines_are_not(line: str) -> None:
 
 
 def test_the_example_is_clean() -> None:
-    script = Path(__file__).parents[2] / "examples" / "llama" / "train.py"
+    script = ROOT / "examples" / "llama" / "train.py"
     assert find_obstacles(script.read_bytes()) == []

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from launching import run_launch
+from locations import ROOT
 from sending import send
 from showing import Shown
 from small_versions import save
@@ -27,7 +28,7 @@ from ftrain.launch.common.run_directory import open_run_directory
 from ftrain.launch.common.script import check_script
 from ftrain.launch.supervisor.start import _open_checkpoints
 
-GUIDE = Path(__file__).parents[2] / "docs/guide/checkpoints.md"
+GUIDE = ROOT / "docs/guide/checkpoints.md"
 CHANGES = ("prune --pin 10", "prune --unpin 20", "rollback --step 10", "prune --keep-last 1")
 TRAINING = """
 import argparse, torch, ftrain

@@ -10,17 +10,16 @@ import shutil
 import subprocess
 import sys
 from itertools import pairwise
-from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 from launching import launched, rows, wait_for
+from locations import ROOT
 
 from ftrain.launch.cli.commands import main
 from ftrain.launch.reporting.export import charts, parquet, trace
 from ftrain.launch.reporting.history import RunHistory
 
-ROOT = Path(__file__).resolve().parents[2]
 RELEASED = ROOT / "tests/compat/releases/b39c49d/session/run"
 MARKUP = '</script><img src=x onerror=alert(1)><a href="x">é</a>&lt;{{7*7}}%{x}'
 SCRIPT = f"""

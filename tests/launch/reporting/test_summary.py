@@ -2,9 +2,9 @@
 
 import re
 from dataclasses import asdict
-from pathlib import Path
 
 import pytest
+from locations import ROOT
 
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common import events
@@ -82,5 +82,5 @@ def test_the_live_summary_keeps_what_the_log_drops(tmp_path):
 
 
 def test_every_kind_is_documented():
-    manual = (Path(__file__).parents[2] / "docs/reference/run_directory.md").read_text()
+    manual = (ROOT / "docs/reference/run_directory.md").read_text()
     assert set(events.EVENT_TYPES) <= set(re.findall(r"`(\w+)`", manual))

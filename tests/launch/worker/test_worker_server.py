@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from locations import TESTS
 from serving import Rank, Serving, adopted, gone, until
 
 from ftrain.launch.common.children import children_of
@@ -349,7 +350,7 @@ WITH_HELPER = """
 def test_nothing_outlives_the_agent(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(textwrap.dedent(WITH_HELPER))
     (tmp_path / "agent.py").write_text(textwrap.dedent(AGENT))
-    command = [sys.executable, "agent.py", os.path.dirname(__file__)]
+    command = [sys.executable, "agent.py", TESTS / "support/harness"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as agent:
         assert agent.stdout is not None
         pids = [int(word) for word in agent.stdout.readline().split()]

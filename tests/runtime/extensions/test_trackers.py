@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE
+from framework_runs import FRAMEWORKS, JOBS
 from launching import launched
 from tracker_readers import mlflow_rows, mlflow_values, tensorboard_values, wandb_runs
 from tracker_servers import MlflowServer, WandbServer
@@ -153,7 +153,7 @@ def test_values_in_a_queue_are_passed_again_after_a_rollback_only_for_a_replay(t
 
 @pytest.mark.end_to_end
 def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
-    source = (HERE / "trackers_job.py").read_text()
+    source = (JOBS / "trackers_job.py").read_text()
     tokens = ("--nproc-per-node=2", *OPTIONS)
     with WandbServer() as server:
         for steps in (10, 12):
@@ -180,7 +180,7 @@ def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
 
 @pytest.mark.end_to_end
 def test_trainer_and_lightning_have_one_run_over_a_kill(tmp_path, warm_imports):
-    source = (HERE / "tracked_trainer_job.py").read_text()
+    source = (JOBS / "tracked_trainer_job.py").read_text()
     for name, first, events, tag, counter in (
         ("trainer", 1, "output/runs/*", "train/loss", "train/global_step"),
         ("lightning", 0, "lightning_logs/*", "loss", "trainer/global_step"),

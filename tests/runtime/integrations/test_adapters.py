@@ -2,12 +2,12 @@
 
 import subprocess
 import sys
-from pathlib import Path
 from types import ModuleType
 
 import pytest
 from acme_package import install_acme, install_entry_point
 from framework_runs import FRAMEWORKS
+from locations import ROOT
 
 import ftrain
 from ftrain.adapters import FunctionAdapter, Patches, TrainerAdapter
@@ -16,8 +16,6 @@ from ftrain.runtime.integrations import attach, automatic
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.integrations.versions import check_version
 from ftrain.testing import assert_adapter_conforms
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(autouse=True)

@@ -3,12 +3,12 @@
 import shutil
 import sys
 import tomllib
-from pathlib import Path
 from subprocess import PIPE, CompletedProcess
 from types import SimpleNamespace
 
 import pytest
 from framework_runs import FRAMEWORKS, start_python
+from locations import ROOT
 from packaging.requirements import Requirement
 
 import ftrain
@@ -16,7 +16,6 @@ from ftrain.runtime.base.patching.catalog import missing
 from ftrain.runtime.integrations.unsaved import UnsavedAttributes
 from ftrain.runtime.integrations.versions import require_version, requirement
 
-ROOT = Path(__file__).parents[2]
 SCRIPT = """
 import os, signal, sys
 import pytest, torch, transformers, ftrain

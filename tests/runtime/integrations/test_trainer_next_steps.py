@@ -4,13 +4,13 @@ import shutil
 from subprocess import PIPE, STDOUT
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, start_python
+from framework_runs import FRAMEWORKS, JOBS, start_python
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 def test_the_trainer_does_what_was_expected(tmp_path, warm_imports, trainer):
-    shutil.copy(HERE / "next_steps_job.py", tmp_path / "train.py")
+    shutil.copy(JOBS / "next_steps_job.py", tmp_path / "train.py")
     output = {"stdout": PIPE, "stderr": STDOUT, "text": True}
     with warm_imports(*FRAMEWORKS), start_python(tmp_path, trainer, **output) as job:
         shown = job.communicate()[0]

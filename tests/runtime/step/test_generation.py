@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from manager_process import RUN_ID, SECRET, Manager
 from torch.utils.data import DataLoader, TensorDataset
 
 import ftrain
@@ -106,9 +107,6 @@ def assert_equals_plain_pytorch(job, losses):
 
 
 def test_an_older_snapshot_is_restored_from_memory(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "snapshot")
-    from manager_process import RUN_ID, SECRET, Manager
-
     def context(number, plan):
         manager.group(number, base=plan.version)
         return RankContext(

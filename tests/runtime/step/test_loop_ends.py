@@ -2,12 +2,12 @@
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch.distributed as dist
 from forked_script import imported, python
 from launching import run_launch
+from locations import SCRIPTS
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.runtime.session import environment_with
@@ -15,7 +15,7 @@ from ftrain.runtime.state.exit_conditions import still_holds
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.step.backends import standalone
 
-JOB = Path(__file__).with_name("loop_end_job.py")
+JOB = SCRIPTS / "pytorch/loop_end_job.py"
 RARELY = "snapshot.every_steps=20"
 
 HEAD = """

@@ -4,28 +4,35 @@ import subprocess
 import sys
 import tomllib
 from fnmatch import fnmatch
-from pathlib import Path
 
 import pytest
+from locations import TESTS
 
-HERE = Path(__file__).parent
-AREAS = tomllib.loads((HERE / "features.toml").read_text())
+AREA_FOLDERS = sorted(
+    folder
+    for pattern in ("end_to_end/*", "gpu/end_to_end/*")
+    for folder in TESTS.glob(pattern)
+    if any(folder.glob("test_*.py"))
+)
+AREAS = sorted({folder.name for folder in AREA_FOLDERS})
+FEATURES = tomllib.loads((TESTS / "features.toml").read_text())
 CI_TIERS = ("quick", "slow", "gpu")
 # (tier, feature, test) for each end-to-end test that CI runs.
 TABLE = [
     (tier, feature, test)
-    for area in AREAS.values()
+    for area in FEATURES.values()
     for tier in CI_TIERS
     for feature, tests in area.get(tier, {}).items()
     for test in tests
 ]
 # These import libraries that the `test` extra lacks, so the quick tier does not collect them.
 NEED_DEV_EXTRA = (
-    "clusters/*",
     "examples/*",
-    "integrations/*",
-    "pipeline/test_causal_lm.py",
+    "launch/cli/test_attach_option.py",
+    "runtime/extensions/test_trackers.py",
+    "runtime/integrations/*",
     "runtime/state/test_resized_schedules.py",
+    "runtime/state/test_split_datasets.py",
 )
 
 
@@ -34,12 +41,28 @@ def names(entry, test):
     return test == entry or test.startswith(f"{entry}[")
 
 
-def matches(file, patterns):
-    return any(fnmatch(file, pattern) for pattern in patterns)
+def files_of(tier):
+    """The names of the files that the table has for a tier."""
+    return {test.partition("::")[0] for its_tier, _, test in TABLE if its_tier == tier}
+
+
+def area_of(path):
+    return path.parent.name if path.parent in AREA_FOLDERS else None
+
+
+def needs_dev_extra(path):
+    return any(fnmatch(str(path), f"*/tests/{pattern}") for pattern in NEED_DEV_EXTRA)
+
+
+def is_in_quick_tier(path):
+    """Whether the quick tier imports a file."""
+    if area_of(path):
+        return path.name in files_of("quick")
+    return not needs_dev_extra(path)
 
 
 def tier_of(item):
-    test = item.nodeid.removeprefix("tests/")
+    test = f"{item.path.name}::{item.nodeid.partition('::')[2]}"
     markers = {marker.name for marker in item.iter_markers()}
     if "soak" in markers:
         return "soak"
@@ -47,7 +70,7 @@ def tier_of(item):
         return next((tier for tier, _, entry in TABLE if names(entry, test)), "extended")
     if "gpu" in markers:
         return "gpu"
-    if "slow" in markers or matches(test.partition("::")[0], NEED_DEV_EXTRA):
+    if "slow" in markers or area_of(item.path) or needs_dev_extra(item.path):
         return "slow"
     return "quick"
 
@@ -55,12 +78,14 @@ def tier_of(item):
 def assert_collected(tier):
     """Each of the table's entries for a tier names an end-to-end test that the tier collects."""
     entries = [test for its_tier, _, test in TABLE if its_tier == tier]
-    files = sorted({entry.partition("::")[0] for entry in entries})
+    files = [path for folder in AREA_FOLDERS for path in folder.iterdir()]
+    files = [path for path in files if path.name in files_of(tier)]
     options = ["--collect-only", "-q", f"--tier={tier}", "-m", "end_to_end"]
     command = [sys.executable, "-m", "pytest", *options, *files]
-    done = subprocess.run(command, cwd=HERE, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    tests = [line.removeprefix("tests/") for line in done.stdout.splitlines()]
+    tests = [line.partition(".py::") for line in done.stdout.splitlines()]
+    tests = [f"{file.rpartition('/')[2]}.py::{name}" for file, _, name in tests]
     missing = [entry for entry in entries if not any(names(entry, test) for test in tests)]
     assert not missing, (
         f"the {tier} tier does not collect {missing} of tests/features.toml. Each must exist, be"
@@ -71,15 +96,14 @@ def assert_collected(tier):
 def pytest_addoption(parser):
     tiers = (*CI_TIERS, "extended", "soak")
     parser.addoption("--tier", action="append", choices=tiers, help="only this tier's tests")
-    parser.addoption("--area", action="append", choices=sorted(AREAS), help="only its files")
+    parser.addoption("--area", action="append", choices=AREAS, help="only this area's tests")
 
 
 def _is_left_out(path, config):
-    file = path.relative_to(HERE).as_posix() if path.is_relative_to(HERE) else ""
-    if config.option.tier == ["quick"] and matches(file, NEED_DEV_EXTRA):
+    if config.option.tier == ["quick"] and not is_in_quick_tier(path):
         return True
     areas = config.option.area
-    return bool(areas) and not any(matches(file, AREAS[area]["files"]) for area in areas)
+    return bool(areas) and area_of(path) not in areas
 
 
 class _NotImported(pytest.File):

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from locations import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 VERSION = "1.34.3"
 CONDA = [f"kubernetes-{part}={VERSION}" for part in ("server", "node", "client")]
 CONDA += ["coredns=1.8.4"]

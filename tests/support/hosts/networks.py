@@ -6,16 +6,16 @@ import importlib
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from types import ModuleType
 
 import pytest
+from locations import ROOT
 
 
 @contextmanager
 def benchmark(name: str) -> Iterator[ModuleType]:
     """Import a module that uses the benchmarks' networks; skips where they are not allowed."""
-    folder = str(Path(__file__).resolve().parents[3] / "benchmarks")
+    folder = str(ROOT / "benchmarks")
     sys.path.insert(0, folder)
     try:
         networks = importlib.import_module("wan_net")

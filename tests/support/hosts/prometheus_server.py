@@ -7,13 +7,13 @@ import shutil
 import subprocess
 import urllib.parse
 import urllib.request
-from pathlib import Path
 
 import pytest
 import yaml
+from locations import ROOT
 from s3_server import free_port
 
-MONITORING = Path(__file__).resolve().parents[1] / "examples" / "monitoring"
+MONITORING = ROOT / "examples" / "monitoring"
 
 
 def program(name):

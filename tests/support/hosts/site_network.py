@@ -15,14 +15,10 @@ import shutil
 import socket
 import struct
 import subprocess
-import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-
-sys.path.append(str(Path(__file__).parents[1] / "launch"))
-sys.path.append(str(Path(__file__).parents[1] / "comms/fleet"))
 from networks import benchmark
 from test_node_namespaces import Host, ip
 

@@ -3,11 +3,11 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from launching import launched
+from locations import SCRIPTS
 
-JOB = Path(__file__).with_name("budget_job.py")
+JOB = SCRIPTS / "pytorch/budget_job.py"
 
 
 def ends(folder):

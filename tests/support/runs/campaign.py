@@ -12,19 +12,19 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from campaign_checks import TIERS, advances, check_exit, open_lapses
 from campaign_plans import EVALUATE_EVERY, Fault
 from etcd_server import EtcdCluster
 from launching import Launch, rows, wait_for
+from locations import SCRIPTS
 from small_disk import small_disk
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.recovery.injection.coordinator_hold import hold_node
 from ftrain.recovery.node_file import read_node_files
 
-JOB = Path(__file__).with_name("campaign_job.py")
+JOB = SCRIPTS / "pytorch/campaign_job.py"
 TIMEOUT_S = 100.0
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from launching import rows, run_launch
+from locations import ROOT
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "llama" / "train.py"
+EXAMPLE = ROOT / "examples" / "llama" / "train.py"
 STEPS = 48
 FAULT_STEPS = range(3, 36, 4)  # the last ones leave time to wait for a short phase
 TOPOLOGIES = ((1, 2), (2, 1), (1, 4), (2, 2))  # nodes, ranks per node

@@ -10,9 +10,10 @@ from pathlib import Path
 
 from launch_checks import Expected, check_launch
 from launching import INTERVAL, rows, wait_for, with_settings
+from locations import ROOT, SCRIPTS
 
-RECIPES = Path(__file__).parents[2] / "examples/clusters"
-JOB = Path(__file__).with_name("cluster_job.py")
+RECIPES = ROOT / "examples/clusters"
+JOB = SCRIPTS / "clusters/cluster_job.py"
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # has the command `ftrain`
 SETTINGS = with_settings(["detection.node_lease_s=10"])
 

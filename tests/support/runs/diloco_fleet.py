@@ -5,27 +5,23 @@ from __future__ import annotations
 import copy
 import json
 import math
-import sys
 import time
 from collections import defaultdict
 from contextlib import contextmanager
 from itertools import count
-from pathlib import Path
 
 import diloco_job as job
 import msgspec
 import torch
+from fleet_samples import SECRET, Coordinator
 from forked_script import FORKED, imported, run
+from launching import rows
 
 from ftrain.comms.environment import RankContext
 from ftrain.comms.fleet.access import run_of
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.protocol.messages import Formation, RestorePlan
 from ftrain.configs.schema import CheckpointConfig, DilocoConfig, FleetConfig, FtrainConfig
-
-sys.path.append(str(Path(__file__).parents[1] / "comms/fleet"))
-from fleet_samples import SECRET, Coordinator
-from launching import rows
 
 MODES = {
     "default": {},

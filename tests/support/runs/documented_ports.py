@@ -5,12 +5,13 @@ import re
 import subprocess
 import sys
 
-from framework_runs import _RUN_SCRIPT, HERE, _prepare, _results, as_a_user, preempted
+from framework_runs import _RUN_SCRIPT, JOBS, _prepare, _results, as_a_user, preempted
+from locations import ROOT
 from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
 
-_PAGE = HERE.parents[1] / "docs/reference/frameworks.md"
+_PAGE = ROOT / "docs/reference/frameworks.md"
 
 
 def scripts(folder, heading, framework, counter):
@@ -20,7 +21,7 @@ def scripts(folder, heading, framework, counter):
     paths = folder / "unported.py", folder / "ported.py"
     for path, dropped, imports in zip(paths, "+-", ("", "import ftrain\n"), strict=True):
         loop = "".join(line[1:] or "\n" for line in diff if line[0] != dropped)
-        setup = (HERE / "port_job.py").read_text()
+        setup = (JOBS / "port_job.py").read_text()
         path.write_text(f"{imports}{framework}\n{setup}\n{loop}\nfinish({counter})\n")
     assert "ftrain" not in paths[0].read_text()
     return paths

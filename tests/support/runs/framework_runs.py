@@ -7,17 +7,17 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from unittest import mock
 
 from forked_script import DEEPSPEED
 from launch_checks import EXACT_IF_REPEATED
 from launching import SETTINGS, Launch, launched, rows, wait_for
+from locations import SCRIPTS
 from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
 
-HERE = Path(__file__).parent
+JOBS = SCRIPTS / "frameworks"
 # With 7 steps in an epoch, a restart goes back to step 0, 5, 7 (between epochs), 10, 14 or 15.
 SNAPSHOTS = ("snapshot.every_steps=5", "checkpoint.every_steps=7")
 TRAINED = ["trained", 0]  # a kill after the last step
@@ -49,9 +49,9 @@ def libraries_for(name):
 
 def _prepare(folder, script, options):
     folder.mkdir(exist_ok=True)
-    shutil.copy(HERE / "framework_job.py", folder)
+    shutil.copy(JOBS / "framework_job.py", folder)
     (folder / "options.json").write_text(json.dumps(options))
-    (folder / "train.py").write_text((HERE / script).read_text())
+    (folder / "train.py").write_text((JOBS / script).read_text())
 
 
 def _results(folder, ranks=2):
@@ -143,7 +143,7 @@ def with_bad_batches(folder, script, *tokens, faults=(), code=0, checks=None, **
     _prepare(folder, script, options)
     schedule = ",".join(f"{{kind:{kind},at_step:{step},rank:1}}" for kind, step in faults)
     tokens = ("--nproc-per-node=2", "launch.threads_per_rank=1", *tokens)
-    source = (HERE / script).read_text()
+    source = (JOBS / script).read_text()
     with launched(
         folder, source, *tokens, f"faults.schedule=[{schedule}]", checks=checks
     ) as launch:

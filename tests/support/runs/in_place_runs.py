@@ -4,13 +4,13 @@ import json
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 from launching import launched, rows
+from locations import SCRIPTS
 
-SOURCE = Path(__file__).with_name("in_place_job.py").read_text()
-SURVIVORS = Path(__file__).with_name("survivors_job.py").read_text()
-MODULE = Path(__file__).with_name("survivors_module.py")
+SOURCE = (SCRIPTS / "pytorch/in_place_job.py").read_text()
+SURVIVORS = (SCRIPTS / "pytorch/survivors_job.py").read_text()
+MODULE = SCRIPTS / "pytorch/survivors_module.py"
 IN_PLACE = ("recovery.in_place=true", "detection.node_failures_max=0", "launch.drain=true")
 # What the first torch.compile imports, which takes each process two seconds.
 COMPILER = (

@@ -2,11 +2,11 @@
 
 import json
 import re
-from pathlib import Path
 
 from launching import launched
+from locations import SCRIPTS
 
-SCRIPT = Path(__file__).with_name("initial_weights_job.py").read_text()
+SCRIPT = (SCRIPTS / "pytorch/initial_weights_job.py").read_text()
 EMBEDDING, REPLICATED, SHARDED = [2**15, 64], [512, 64], [65, 512]
 TEACHER, SUMMED = [520, 65], [130, 256]
 ALL = [EMBEDDING, REPLICATED, SHARDED, TEACHER, SUMMED]

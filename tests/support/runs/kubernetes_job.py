@@ -7,15 +7,15 @@ import shutil
 import subprocess
 import time
 from datetime import datetime
-from pathlib import Path
 
 import yaml
 from cluster_run import undisturbed_weights, weights_in
 from kubernetes_files import IMAGE, USERS_ETCD
 from launch_checks import Expected, check_launch, rows
 from launching import FTRAIN, wait_for
+from locations import SCRIPTS
 
-SCRIPT = Path(__file__).with_name("pod_job.py")
+SCRIPT = SCRIPTS / "clusters/pod_job.py"
 WAIT_S = 400
 
 

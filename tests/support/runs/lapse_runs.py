@@ -1,13 +1,13 @@
 """Launches of lapse_job.py."""
 
 import signal
-from pathlib import Path
 
 from launching import Launch, rows, run_launch, wait_for
+from locations import SCRIPTS
 
 from ftrain.launch.reporting.status import read_status
 
-JOB = Path(__file__).with_name("lapse_job.py")
+JOB = SCRIPTS / "pytorch/lapse_job.py"
 
 
 def endless(folder, device, *tokens, **expected):

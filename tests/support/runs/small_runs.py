@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from launching import Launch, rows, run_launch
+from locations import SCRIPTS
 
 from ftrain.checkpoint.formats.header import ImageState
 from ftrain.checkpoint.formats.image import ImageReader
@@ -14,7 +15,7 @@ from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
 
-JOB = Path(__file__).with_name("small_job.py")
+JOB = SCRIPTS / "pytorch/small_job.py"
 
 
 def start(run_dir: Path, options: list[str], arguments: list[str], **more: Any) -> Launch:

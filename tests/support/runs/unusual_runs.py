@@ -2,11 +2,11 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 from launching import PATIENT, Launch, rows
+from locations import SCRIPTS
 
-JOB = Path(__file__).with_name("unusual_job.py")
+JOB = SCRIPTS / "pytorch/unusual_job.py"
 RANKS = 2
 TIMEOUT_S = 280
 # For ftrain's own checksums and scalars. A weight matrix or a behaviour's tensor takes 256 KiB.

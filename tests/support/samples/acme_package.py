@@ -2,9 +2,10 @@
 
 import shutil
 import tomllib
-from pathlib import Path
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "adapter"
+from locations import ROOT
+
+EXAMPLE = ROOT / "examples" / "adapter"
 
 
 def install_entry_point(folder, package, line, version="1.0"):

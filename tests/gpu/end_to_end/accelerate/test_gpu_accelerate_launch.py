@@ -9,9 +9,10 @@ import pytest
 import torch
 import yaml
 from launching import run_launch
+from locations import GPU_SCRIPTS
 from s3_server import free_port
 
-JOB = str(Path(__file__).with_name("accelerate_launch_job.py"))
+JOB = str(GPU_SCRIPTS / "accelerate_launch_job.py")
 ACCELERATE = str(Path(sys.executable).with_name("accelerate"))
 FSDP = {
     "fsdp_auto_wrap_policy": "TRANSFORMER_BASED_WRAP",

@@ -3,13 +3,13 @@
 import json
 import subprocess
 import sys
-from pathlib import Path
 from statistics import median
 
 import pytest
 import torch
 from gpu_controls import EMULATED
 from launching import Launch, launched, rows
+from locations import GPU_SCRIPTS
 from s3_server import free_port
 from test_sampled_steps import calls_of_each_step, of_collectives, untimed
 
@@ -17,7 +17,7 @@ from ftrain.launch.cli import commands
 
 pytestmark = pytest.mark.gpus(2)
 
-JOB = Path(__file__).with_name("diagnosis_job.py")
+JOB = GPU_SCRIPTS / "diagnosis_job.py"
 SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
 WITH_A_SPARE = "--local-nodes=2", "--spares=1"
 IMPATIENT = "detection.hang_s=3", "detection.user_warn_s=4"

@@ -12,13 +12,14 @@ from pathlib import Path
 import pytest
 import torch
 from launching import FTRAIN, PATIENT, Launch, run_launch
+from locations import ROOT
 from resume_runs import DELAYS, until
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedTokenizerFast
 
 pytestmark = [pytest.mark.end_to_end, pytest.mark.gpus(2), pytest.mark.timeout(900)]
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/guide/gpu_job.md").read_text()
+PAGE = (ROOT / "docs/guide/gpu_job.md").read_text()
 LENGTH = 8
 SMALL = ["--model=tiny", f"--length={LENGTH}", "--accumulate=2"]
 WORDS = ["<unk>", "</s>", *(f"w{number}" for number in range(62))]

@@ -6,9 +6,8 @@ import shutil
 
 import pytest
 from launching import PATIENT, run_launch
-from resume_runs import HERE
+from locations import ROOT
 
-ROOT = HERE.parents[1]
 COMMAND = re.search(r"^ftrain launch (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)[1]
 SMALL = " --preset 0.5m --seq=8 --batch-size=4"
 # Reports where each rank trains, and leaves the example as it is.

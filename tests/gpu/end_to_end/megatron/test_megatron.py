@@ -8,12 +8,12 @@ import shutil
 import signal
 import subprocess
 import sys
-from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 from launching import Launch
+from locations import GPU_SCRIPTS
 from resume_runs import DELAYS, TIMEOUT_S, until
 from torch.distributed.checkpoint import FileSystemReader, TensorStorageMetadata, load
 
@@ -27,9 +27,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
 ]
 
-PRETRAIN, SESSION = (
-    Path(__file__).with_name(f"megatron_{n}_job.py") for n in ("pretrain", "session")
-)
+PRETRAIN, SESSION = (GPU_SCRIPTS / f"megatron_{n}_job.py" for n in ("pretrain", "session"))
 # The stand-ins of docs/reference/support.md. These make Megatron's fused functions eager.
 VARIABLES = {"TORCHDYNAMO_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
 SHORT_DELAYS = DELAYS | {"EMULATED_GPU_DELAY_S": "0.003"}  # a step has thousands of kernels

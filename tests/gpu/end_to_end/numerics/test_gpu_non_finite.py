@@ -3,11 +3,12 @@
 import pytest
 from launching import rows
 from live_samples import assert_equal_samples
+from locations import GPU_SCRIPTS
 from resume_runs import TIMEOUT_S, launching
 
 SCRIPT = """
 import json, math, sys, torch, ftrain
-sys.path.insert(0, {tests!r})
+sys.path.insert(0, {scripts!r})
 import gpu_controls
 
 torch.manual_seed(0)
@@ -32,9 +33,9 @@ print("finite:", bool(model[0].weight.isfinite().all()))
 
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
-def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path, request):
+def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path):
     script = tmp_path / "train.py"
-    script.write_text(SCRIPT.format(tests=str(request.path.parent)))
+    script.write_text(SCRIPT.format(scripts=str(GPU_SCRIPTS)))
     fault = "faults.kind=nan_batch", "faults.at_step=103", "numerics=skip"
     with launching(tmp_path, script, *fault) as launch:
         assert launch.wait(TIMEOUT_S) == 0

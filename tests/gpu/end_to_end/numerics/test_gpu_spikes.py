@@ -2,11 +2,12 @@
 
 import pytest
 from launching import rows
+from locations import GPU_SCRIPTS
 from resume_runs import TIMEOUT_S, launching
 
 SCRIPT = """
 import json, os, sys, torch, ftrain
-sys.path.insert(0, {tests!r})
+sys.path.insert(0, {scripts!r})
 import gpu_controls
 
 torch.manual_seed(0)
@@ -36,9 +37,9 @@ for step, _ in session.steps():
 
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
-def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path, request):
+def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path):
     script = tmp_path / "train.py"
-    script.write_text(SCRIPT.format(tests=str(request.path.parent)))
+    script.write_text(SCRIPT.format(scripts=str(GPU_SCRIPTS)))
     fault = "faults.schedule=[{kind:spike,at_step:40,factor:200}]"
     with launching(tmp_path, script, fault, "numerics=rewind") as launch:
         assert launch.wait(TIMEOUT_S) == 0

@@ -3,20 +3,17 @@
 import os
 import re
 import signal
-import sys
 
 import pytest
 import torch
-from resume_runs import HERE, TIMEOUT_S, launching, results, waiting, write_options
+from diloco_fleet import Reference, fleet_in, settings
+from diloco_replay import exchanges, replay
+from resume_runs import TIMEOUT_S, launching, results, waiting, write_options
+from test_diloco_parts import outer_state
+from test_diloco_sites import after, effort, trained
 
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.extensions.replicas.buckets import Bucket
-
-sys.path.append(str(HERE.parent / "diloco"))
-from diloco_fleet import Reference, fleet_in, settings
-from diloco_replay import exchanges, replay
-from test_diloco_parts import outer_state
-from test_diloco_sites import after, effort, trained
 
 STEPS, SILENCE_S = 48, 5
 FLEET = ("--replica-groups=2", "--nproc-per-node=2", "fleet.gather_s=200")

@@ -6,18 +6,18 @@ import subprocess
 import sys
 import time
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from gpu_controls import EMULATED
 from gpu_health import set_health
 from launching import launched
+from locations import GPU_SCRIPTS
 
 from ftrain.launch.exporter.collector import JobSource
 
 pytestmark = pytest.mark.gpus(2)
 
-JOB = Path(__file__).with_name("failure_job.py")
+JOB = GPU_SCRIPTS / "failure_job.py"
 SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
 TIMEOUT_S = 280
 FAULT = "an illegal memory access was encountered" if EMULATED else "device-side assert triggered"

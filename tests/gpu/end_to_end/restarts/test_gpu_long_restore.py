@@ -1,11 +1,10 @@
 """A restore may take longer than NCCL's timeout."""
 
-from pathlib import Path
-
 import pytest
 from launching import run_launch
+from locations import SCRIPTS
 
-JOB = Path(__file__).parents[1] / "launch" / "long_restore_job.py"
+JOB = SCRIPTS / "pytorch/long_restore_job.py"
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 

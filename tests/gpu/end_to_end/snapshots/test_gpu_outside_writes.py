@@ -1,10 +1,10 @@
 """Writes outside optimizer.step() that come before the copy from the GPU."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 from launching import run_launch
+from locations import GPU_SCRIPTS
 from test_outside_writes import JOB, run
 
 
@@ -12,7 +12,7 @@ from test_outside_writes import JOB, run
 @pytest.mark.emulated_only
 def test_a_killed_job_ends_as_without_ftrain(tmp_path):
     job = shutil.copy(JOB, tmp_path)
-    shutil.copy(Path(__file__).with_name("gpu_controls.py"), tmp_path)
+    shutil.copy(GPU_SCRIPTS / "gpu_controls.py", tmp_path)
     plain, _ = run(tmp_path / "plain", job, "plain", "cuda", 12)
     # The first kill follows the first write after a snapshot, the second one its detection.
     options = {"script": job, "arguments": ("ftrain", "cuda", 12, 6, 11)}

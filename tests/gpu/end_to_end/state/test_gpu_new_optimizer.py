@@ -1,10 +1,10 @@
 """An optimizer that is not registered waits for the copy from the GPU, as the others do."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 from launching import launched
+from locations import GPU_SCRIPTS
 
 SCRIPT = """
 import copy, os, torch, ftrain
@@ -33,7 +33,7 @@ assert all(map(torch.equal, model.parameters(), plain.parameters()))
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_its_updates_do_not_overtake_a_snapshot(tmp_path):
-    shutil.copy(Path(__file__).with_name("gpu_controls.py"), tmp_path)
+    shutil.copy(GPU_SCRIPTS / "gpu_controls.py", tmp_path)
     with launched(tmp_path, SCRIPT, checks=["unchecked"]) as launch:
         assert launch.wait(240) == 0
         assert launch.events("incident")[0]["restore"]["version"]["step"] == 6

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 from launching import FTRAIN, Launch
+from locations import TESTS
 from resume_runs import DELAYS, TIMEOUT_S, until
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.checkpoint import FileSystemReader
@@ -24,7 +25,7 @@ pytestmark = [
     pytest.mark.skipif(torch.__version__ < "2.15", reason="torchtitan needs torch 2.15"),
 ]
 
-SITE = Path(__file__).with_name("torchtitan_site")
+SITE = TESTS / "gpu/torchtitan_site"
 PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/gpu-setup installs them
 STEPS, OWN_CHECKPOINT, TOKENS = 6, 3, 16  # as in the recipes
 
