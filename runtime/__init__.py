@@ -5,8 +5,8 @@ Read ``session.py`` first, then ``step/lifecycle.py``.  Scripts call ``session.p
 only those below it.  An integration creates a Session for its trainer, as a script would, so
 ``session.py`` stands below the integrations and finds a framework's unwrappers only through
 ``adapters.py``.  The files and subfolders of each folder import each other without a cycle, also
-inside functions.  ``tests/project/test_tidy.py`` enforces this, and ``tests/runtime/`` has the same five
-folders.
+inside functions.  ``tests/project/test_tidy.py`` enforces this, and ``tests/runtime/`` has the
+same five folders.
 
 Modules:
 

@@ -24,6 +24,7 @@ from image_samples import (
     make_image,
     make_plan,
 )
+from locations import TESTS
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.digest import digest_of
@@ -391,12 +392,12 @@ def test_a_writer_killed_at_any_moment_leaves_nothing_wrong(tmp_path: Path) -> N
     for _ in range(12):
         process = subprocess.Popen(
             [sys.executable, "-c", _WRITER, path],
-            cwd=Path(__file__).parent,
+            cwd=TESTS / "support/samples",
             stdout=subprocess.PIPE,
         )
         with process:
             assert process.stdout is not None
-            process.stdout.readline()
+            assert process.stdout.readline(), "the writer did not start"
             time.sleep(rng.random() * 0.01)
             process.kill()
         with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as slot:

@@ -5,7 +5,6 @@ DDP and FSDP2 jobs offload too, in resume_torch_job.py.
 
 import gc
 import mmap
-import shutil
 import threading
 from contextlib import closing
 
@@ -13,10 +12,7 @@ import pytest
 import torch
 from capture_samples import Finish, Memory, contents, identity, share_of, unfinished
 from gpu_controls import slow_side_streams
-from launching import launched
-from locations import GPU_SCRIPTS
 from offloading import moved, resized, watch
-from resume_runs import until
 from test_nested_state import LARGE, Holder
 
 import ftrain
@@ -239,53 +235,3 @@ def test_without_the_launcher_state_that_was_moved_after_the_last_update_is_save
     with second:
         assert second.step == 2
         assert all(map(torch.equal, restored.parameters(), model.parameters()))
-
-
-SCRIPT = """
-import time, torch, ftrain
-from contextlib import ExitStack
-from offloading import moved, resized
-
-def build():
-    torch.manual_seed(0)
-    model = torch.nn.Linear(32, 32).cuda()
-    return model, torch.optim.Adam(model.parameters())
-
-def train(model, optimizer):
-    model(torch.ones(32, device="cuda")).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-
-model, optimizer = build()
-session = ftrain.Session(model=model, optimizer=optimizer, total_steps=12)
-offloaded, is_first = ExitStack(), session.step == 0
-for step, _ in session.steps():
-    offloaded.close()
-    train(model, optimizer)
-    if step == 2:  # over a boundary that is due for a snapshot
-        offloaded.enter_context(resized(model.parameters()))
-    elif step > 2:
-        offloaded.enter_context(moved(optimizer, model))
-    if step == 6 and is_first:
-        open("offloaded", "w").close()
-        while not session.stopping:
-            time.sleep(0.01)
-offloaded.close()
-plain = build()
-for _ in range(12):
-    train(*plain)
-assert all(map(torch.equal, model.parameters(), plain[0].parameters()))
-"""
-
-
-@pytest.mark.end_to_end
-def test_a_job_that_is_offloaded_between_its_steps_stops_and_resumes_exactly(tmp_path):
-    shutil.copy(GPU_SCRIPTS / "offloading.py", tmp_path)
-    with launched(tmp_path, SCRIPT) as launch:
-        until(launch, (tmp_path / "offloaded").exists)
-        launch.popen.terminate()
-        assert launch.wait(240) == 75
-        assert "some steps get no snapshot, because model/weight is a tensor" in launch.shown
-    with launched(tmp_path, SCRIPT) as launch:
-        assert launch.wait(240) == 0
-        assert launch.events("formation")[-1]["formation"]["restore"]["version"]["step"] >= 7

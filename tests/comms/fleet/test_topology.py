@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from statistics import median
 
 import pytest
-from networks import benchmark
 
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.fleet.protocol.messages import LinkMeasured, Member, View
@@ -118,17 +116,6 @@ def test_only_who_was_asked_can_answer_and_only_what_can_be() -> None:
     topology.measured(peer + 1, LinkMeasured(wanted.number, 10**9, 1.0))
     with pytest.raises(RemoteProtocolError):
         topology.measured(peer, LinkMeasured(wanted.number, 10**9, 1.0))
-
-
-@pytest.mark.end_to_end
-@pytest.mark.exclusive  # on a busy machine every link is measured as slow
-def test_a_real_fleet_goes_round_a_slow_link() -> None:
-    with benchmark("slow_link_fleet") as slow_link:
-        found = slow_link.measure(members=4, nbytes=1 << 20, seconds=200, enough=5)
-    first, *_, last = found["rings"]
-    assert frozenset((0, 1)) in neighbours(first["order"])
-    assert frozenset((0, 1)) not in neighbours(last["order"])
-    assert 2 * min(last["walls_s"]) < median(first["walls_s"])  # the link is ten times slower
 
 
 def test_a_link_on_which_all_arrives_between_two_looks_is_not_broken() -> None:

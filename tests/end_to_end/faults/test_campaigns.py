@@ -1,6 +1,6 @@
 """Signals from outside, at random times, on random combinations of features.
 
-``pytest -m soak -s tests/end_to_end/faults/test_campaigns.py`` runs ``FTRAIN_CHAOS_COUNT`` (60) further seeds,
+``pytest -m soak -s`` with this file runs ``FTRAIN_CHAOS_COUNT`` (60) further seeds,
 from ``FTRAIN_CHAOS_SEED`` (100) on.
 """
 

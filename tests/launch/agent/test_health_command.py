@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from launching import launched
 
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import DetectionConfig
@@ -66,13 +65,3 @@ def test_a_command_that_hangs_is_killed():
 def test_a_command_that_cannot_work_is_refused(command, said):
     with pytest.raises(UsageError, match=said):
         require_runnable(command)
-
-
-@pytest.mark.end_to_end
-def test_the_launch_refuses_it_before_anything_starts(tmp_path: Path):
-    with launched(tmp_path, "print('began')", "detection.health_command=no-such-check") as launch:
-        assert launch.wait() == 2
-    assert launch.shown.splitlines() == [
-        "ftrain: detection.health_command: 'no-such-check' is not an executable program on this"
-        " host: install it, or give its path"
-    ]

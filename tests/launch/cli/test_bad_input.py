@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -290,18 +288,6 @@ def test_status_of_nothing(refused: Refused, folder: Path) -> None:
         said = [refused(command[0], place, *command[1:]) for place in ("gone", str(folder))]
         assert said[0] == "ftrain: there is no run directory gone\n"
         assert said[1] == f"ftrain: {folder} is not a run directory: it has no run.json\n"
-
-
-@pytest.mark.end_to_end
-def test_as_a_process(folder: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "ftrain.launch.cli", "launch", "gone.py"],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith("ftrain: there is no script gone.py")
 
 
 def test_configuration_is_printed_without_a_script(

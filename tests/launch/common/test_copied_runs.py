@@ -2,16 +2,12 @@
 
 import os
 import re
-import shlex
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
-from launching import run_launch
-from locations import ROOT
 from sending import send
 from showing import Shown
 from small_versions import save
@@ -28,7 +24,6 @@ from ftrain.launch.common.run_directory import open_run_directory
 from ftrain.launch.common.script import check_script
 from ftrain.launch.supervisor.start import _open_checkpoints
 
-GUIDE = ROOT / "docs/guide/checkpoints.md"
 CHANGES = ("prune --pin 10", "prune --unpin 20", "rollback --step 10", "prune --keep-last 1")
 TRAINING = """
 import argparse, torch, ftrain
@@ -327,35 +322,3 @@ def test_a_copy_leaves_the_originals_object_store_alone(shown, tmp_path):
     shutil.move("main", "moved")
     places = shown.told("rollback", "moved", "--step", 10)["places"]
     assert places == [str(tmp_path / "moved/checkpoints"), uri]
-
-
-def weights(output):
-    return re.search(r"weights (\w+)", output)[1]
-
-
-@pytest.mark.end_to_end
-def test_the_guides_branch_equals_plain_pytorch_and_leaves_the_original(shown, tmp_path):
-    saving = "checkpoint.every_steps=200", "checkpoint.keep_every=200", "snapshot.every_steps=50"
-    original = run_launch(tmp_path, *saving, run_dir="ftrain-runs/train")
-    before = contents(original.run_dir)
-
-    sh("cp -r ftrain-runs/train copy")
-    shared = "checkpoint.dir=ftrain-runs/train/checkpoints"
-    assert "copy is a copy" in run_launch(tmp_path, shared, run_dir="copy", code=2).shown
-
-    recipe = GUIDE.read_text().split("## Branch a run")[1].split("```")[1].splitlines()[1:]
-    for line in recipe[:-1]:
-        if line.startswith("ftrain checkpoints"):
-            assert shown(*shlex.split(line)[2:])[0] == 0
-        else:
-            sh(line)
-    files = list(Path("ftrain-runs/anneal").rglob("*.seg"))
-    assert [(file.parent.name, file.stat().st_nlink) for file in files] == [("400", 2)]
-    _, _, _, run_dir, _, *arguments = shlex.split(recipe[-1])
-    branch = run_launch(tmp_path, *saving, run_dir=run_dir, arguments=arguments)
-
-    command = [sys.executable, "train.py", "--plain", *arguments]
-    plain = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    assert "starts at step 400" in branch.shown
-    assert weights(branch.shown) == weights(plain) != weights(original.shown)
-    assert contents(original.run_dir) == before

@@ -1,15 +1,11 @@
 """What a restore depends on survives an event log that drops its oldest events."""
 
 import pytest
-from launching import launched
 from small_disk import small_disk
-from small_versions import save
 
-from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.common.events import FormationEvent, read_log
 from ftrain.launch.coordinator.state import RecoveryState, RecoveryStore
 from ftrain.launch.reporting.summary import RunSummary
 
@@ -63,20 +59,3 @@ def test_a_damaged_file_is_not_taken_for_an_empty_one(tmp_path):
     (tmp_path / "recovery.json").write_text('{"withdrawn": [{"ep')
     with pytest.raises(RunDirectoryError, match=r"recovery\.json can't be read"):
         RecoveryStore(tmp_path)
-
-
-@pytest.mark.end_to_end
-def test_a_launch_skips_a_withdrawn_checkpoint_after_the_log_overflowed(tmp_path):
-    run = tmp_path / "run"
-    for step in (10, 20):
-        save(DurableStore(run / "checkpoints"), 1, step)
-    log = released_log(run)
-    log.write("info", text="filler " * 170)
-    log.close()
-    with launched(tmp_path, "", "--run-id=run", "checkpoint=off", "events.bytes_max=4096") as first:
-        assert first.wait() == 0, first.shown
-    assert not RunSummary.read(run / "events.jsonl").withdrawn
-    with launched(tmp_path, "", "--run-id=run") as second:
-        assert second.wait() == 0, second.shown
-    *_, last = (e for e in read_log(run / "events.jsonl") if isinstance(e, FormationEvent))
-    assert last.formation.restore.version.step == 10

@@ -1,4 +1,4 @@
-"""What a restart reuses of torch.compile's work.  tests/end_to_end/restarts/test_warm_spares.py has a launch."""
+"""What a restart reuses of torch.compile's work.  test_warm_spares.py has a launch."""
 
 import os
 from pathlib import Path

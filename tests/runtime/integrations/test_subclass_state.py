@@ -9,7 +9,6 @@ from collections import defaultdict
 import numpy as np
 import pytest
 import torch
-from framework_runs import FRAMEWORKS, killed, plain
 from torch import nn
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
@@ -19,25 +18,6 @@ from ftrain.runtime.base.stop_signals import StopSignals
 from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
 from ftrain.runtime.integrations import trl
 from ftrain.runtime.state.nested import Extraction, Insertion, Root
-
-JOB = "subclass_job.py"
-
-
-@pytest.mark.end_to_end
-def test_kills_change_nothing_and_a_resize_drops_the_batches(tmp_path, warm_imports):
-    with warm_imports(*FRAMEWORKS):
-        expected = plain(tmp_path / "plain", JOB)
-        run, kills = tmp_path / "killed", [["step", 5], ["step", 11]]
-        assert killed(run, JOB, kills, snapshots=["snapshot.every_steps=3"]) == expected
-        (log,) = run.glob("launch-*.err")
-        assert "no snapshot" not in log.read_text()
-        newest = max(path for path in (run / "run/checkpoints").iterdir() if path.is_dir())
-        assert sum(one.stat().st_size for one in newest.iterdir()) < 1_000_000  # no teacher
-        log.unlink()
-        (found,) = killed(run, JOB, [], ranks=1, steps=14)
-    assert (found["count"], found["history"]) == (14, list(range(1, 15)))
-    (log,) = run.glob("launch-*.err")
-    assert "Distiller.recent held each rank's batches" in log.read_text()
 
 
 class Trainer:

@@ -1,7 +1,7 @@
 """A pytest plugin that measures each test's launches and CPU time, and the budget for launches.
 
 ``pytest --costs=FILE`` appends a record for each test, so the runs of one tier can share a file.
-``python tests/support/harness/tier_costs.py FILE`` prints the totals, and fails if a tier is over its budget.
+``python tier_costs.py FILE`` prints the totals, and fails if a tier is over its budget.
 """
 
 import json

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-from test_loop_ends import JOB, check_break_and_exit
+from test_loop_end_launches import JOB, check_break_and_exit
 
 
 @pytest.mark.end_to_end
