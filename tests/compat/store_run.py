@@ -5,9 +5,9 @@
 Each folder of releases/ was made this way from the commit that names it. Never regenerate one with
 newer code: a new release gets a new folder. Checkpoint files are copied byte for byte. In the other
 files, the working directory, the host's name and boot id, and the job's secret are replaced. Large
-files are then gzipped.
+files are then gzipped, and so is a run's .gitignore, which would hide the run from git.
 
-A trainer's checkpoint names its output folder, so the jobs run in ``STORED_IN`` on every machine.
+A checkpoint names the job's working directory, so the jobs run in ``STORED_IN`` on every machine.
 """
 
 import gzip
@@ -102,9 +102,9 @@ def store_log(run, folder):
     (folder / "report.txt").write_bytes(report)
 
 
-def compress_large_files(folder):
+def compress_files(folder):
     for path in list(folder.rglob("*")):
-        if path.is_file() and path.stat().st_size > PLAIN_BYTES_MAX:
+        if path.name == ".gitignore" or (path.is_file() and path.stat().st_size > PLAIN_BYTES_MAX):
             Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
             path.unlink()
 
@@ -129,7 +129,7 @@ def main(target, kinds):
                 subprocess.run(command, cwd=folder, env=os.environ | ONE_CPU_RANK, check=True)
             if kind == "diloco":
                 store_undisturbed(kind, folder)
-            compress_large_files(folder)
+            compress_files(folder)
             # DeepSpeed puts a copy of its own zero_to_fp32.py beside the tags.
             ignored = shutil.ignore_patterns("*.py", "__pycache__", "restored-*", *WITH_PATHS)
             shutil.copytree(folder, target / kind, ignore=ignored)

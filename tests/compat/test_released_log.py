@@ -46,10 +46,15 @@ def test_the_report_has_the_figures_that_the_release_printed(run, capsys):
         return re.findall(r"\d+(?:\.\d+)?", re.sub(r"\d{4}-\d\d-\d\d [\d:]+", "", text))
 
     assert show_report(str(run)) == 0
-    text, _, table = capsys.readouterr().out.partition("seconds that each phase took:\n")
-    released_text, _, released_table = (run / "report.txt").read_text().partition("┏")
+    report = capsys.readouterr().out
+    released = (run / "report.txt").read_text()
+    if "┏" not in released:
+        assert figures(report) == figures(released)
+        return
+    text, _, table = report.partition("seconds that each phase took:\n")
+    released_text, _, released_table = released.partition("┏")
     assert figures(text) == figures(released_text)
-    # A release's table has the end of each phase after the detection, and today's its duration.
+    # Up to 0.4.0 the table had the end of each phase after the detection, and not its duration.
     (row,) = table.splitlines()[2:]
     step, *seconds, recomputed = map(float, figures(row))
     released_step, *ends, released_recomputed = map(float, figures(released_table))

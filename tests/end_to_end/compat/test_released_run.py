@@ -228,10 +228,14 @@ def test_the_fixtures_hold_no_secret_host_name_or_absolute_path():
     assert set("".join(load(path)["secret"] for path in RELEASES.rglob("job.json"))) == {"0"}
     for path in filter(Path.is_file, RELEASES.glob("*/*/**/*")):
         text = content(path).decode("ascii", errors="replace")
-        if "checkpoints" in path.parts:  # these are not edited, and name a trainer's output folder
-            text = text.replace(f"{STORED_IN}/trainer_output", "")
+        if "checkpoints" in path.parts:  # these are not edited, and name the folder of the job
+            text = text.replace(f"{STORED_IN}/trainer_output", "").replace(str(STORED_IN), "")
         assert not re.findall(r"(?<![\w.])(?<!s3:/)/[a-z]{3,}/[\w.-]+", text), path
         assert set(re.findall(r"\b[0-9a-f]{64}\b", text)) <= {"0" * 64}, path
         hosts = re.findall(r'"\w*(?:host|hostname|address|bind)": ?"(?!0{36}-)([^":]+)', text)
         hosts += re.findall(r'"([^"]+) pid:\[', text)
         assert set(hosts) <= {"127.0.0.1", HOST}, path
+
+
+def test_no_stored_run_hides_itself_from_git():
+    assert not list(RELEASES.rglob(".gitignore"))
