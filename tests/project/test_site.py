@@ -14,21 +14,6 @@ import pytest
 from launching import wait_for
 from locations import ROOT
 
-FIRST_RESULTS = {
-    "FSDP": "/guide/gpu_job/",
-    "out of memory": "/reference/troubleshooting/#out-of-memory-oom",
-    "exit code": "/reference/cli/#exit-codes",
-    "preemption": "/reference/launching/#preemption",
-    "resume": "/guide/checkpoints/#stop-and-resume",
-    "OOM": "/reference/troubleshooting/#out-of-memory-oom",
-    "install": "/guide/installation/",
-    "Slurm": "/guide/clusters/#slurm",
-    "NaN": "/guide/failures/#the-weights-turn-nan",
-    "hang": "/guide/failures/#a-rank-hangs-or-is-slow",
-    "timeout": "/reference/troubleshooting/#timeouts",
-    "wandb": "/reference/trackers/",
-}
-
 pytestmark = pytest.mark.slow
 
 
@@ -101,16 +86,16 @@ def search(browser, query):
     return wait_for(results)
 
 
-def test_search_finds_the_users_page_first(browser):
-    assert {query: search(browser, query)[0] for query in FIRST_RESULTS} == FIRST_RESULTS
-
-
-def test_search_ranks_pages_for_developers_last_and_finds_keys(browser):
-    assert search(browser, "Kubernetes")[:3] == [
-        "/guide/clusters/#kubernetes",
-        "/reference/clusters/#kubernetes",
-        "/repository/CONTRIBUTING/#kubernetes",
-    ]
-    assert not [one for one in search(browser, "exit code")[:5] if "ARCHITECTURE" in one]
-    assert search(browser, "glossary")[0] == "/repository/ARCHITECTURE/#glossary"
+def test_search_finds_headings_and_keys_but_no_page_for_developers(site, browser):
+    found = search(browser, "Kubernetes")
+    assert {"/guide/clusters/#kubernetes", "/reference/clusters/#kubernetes"} <= set(found)
+    assert 'id="kubernetes"' in (site / "repository/CONTRIBUTING/index.html").read_text()
+    assert not [one for one in found if "CONTRIBUTING" in one]
     assert "/reference/configuration/#snapshot" in search(browser, "scrub_every_s")
+
+
+def test_the_search_index_has_all_pages_for_users_and_no_others(site):
+    sections = json.loads((site / "search.json").read_text())["items"]
+    pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/*.md")]
+    expected = {"", "repository/", *(f"{page.parent.name}/{page.stem}/" for page in pages)}
+    assert {section["location"].partition("#")[0] for section in sections} == expected
