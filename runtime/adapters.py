@@ -10,7 +10,6 @@ from typing import Any
 
 from torch.nn import Module
 
-from ftrain.runtime.base.framework_packages import PACKAGES
 from ftrain.runtime.base.patching.catalog import Feature
 from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.training_state import TrainingState
@@ -21,7 +20,7 @@ BUILT_IN = {
     "deepspeed": "ftrain.runtime.integrations.deepspeed.state",
     "lightning.fabric": "ftrain.runtime.integrations.fabric",
     "lightning_fabric": "ftrain.runtime.integrations.fabric",
-    **{framework: f"{package}.state" for framework, package in PACKAGES.items()},
+    "megatron": "ftrain.runtime.integrations.megatron.state",
 }
 _registered: list[Adapter] = []
 

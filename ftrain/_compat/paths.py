@@ -39,8 +39,7 @@ _NEW_PARENTS = {
     ("launch", "launch.supervisor"): "options",
     ("launch", "configs.parser"): "resolve",
     ("runtime", "runtime.base"): (
-        "attempts collective_kernels failures framework_packages process_group "
-        "rank_process stop_signals"
+        "attempts collective_kernels failures process_group rank_process stop_signals"
     ),
     ("runtime", "runtime.extensions"): (
         "diagnosis experiment numerics own_checkpoints pipeline replicas trackers"
@@ -195,6 +194,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "recovery.strikes": ("recovery.injection.actions",),
     "recovery.victims": ("recovery.injection.targets",),
     "runtime.alone": ("runtime.step.backends.standalone",),
+    "runtime.base.framework_packages": (),  # it had no class or function
     "runtime.boundary": ("runtime.state.run_state",),
     "runtime.data_parts": ("runtime.state.data.parts",),
     "runtime.data_replay": ("runtime.state.data.replay",),
@@ -204,6 +204,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.entry": ("runtime.base.rank_process",),
     "runtime.extensions.checks.unsaved.changes": ("runtime.state.values.samples",),
     "runtime.file_restore": ("runtime.step.restore.from_files",),
+    "runtime.framework_packages": (),
     "runtime.group": ("runtime.state.sharding", "runtime.base.process_group"),
     "runtime.integrations.patching": ("runtime.base.patching.patches",),
     "runtime.integrations.pauses": ("runtime.base.attempts",),

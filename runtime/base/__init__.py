@@ -11,7 +11,6 @@ The runtime can't import the launcher, and reaches it through ``rank_process.py`
 - ``process_group.py``: backends, agreement between ranks, and recognizing a peer's failure.
 - ``collective_kernels.py``: intercepts collectives with kernels on torch's ``c10d`` operators.
 - ``nccl_retries.py``: NCCL's retry time, which ``recovery/protocol/timeouts.py`` adds to timeouts.
-- ``framework_packages.py``: finds the frameworks whose support is a package of its own.
 - ``patching/``: the registry of all that ftrain changes in the process.
 """
 

@@ -7,9 +7,6 @@ other launchers until then.  Accelerate, Fabric and DeepSpeed scripts own their 
 adapters only register unwrappers with the Session (``runtime/adapters.py``).  Importing an adapter
 does not import its framework.
 
-The frameworks that ``runtime/base/framework_packages.py`` finds have subfolders that are not listed
-here, because no other module may name them.
-
 Attaching:
 
 - ``attach.py``: ``ftrain.attach``.
@@ -39,6 +36,7 @@ Single trainers:
 - ``lightning_metrics.py``: the metrics that a Lightning epoch has accumulated.
 - ``huggingface_groups.py``, ``lightning_groups.py``: make each trainer a replica group.
 - ``torchtitan.py``: torchtitan's ``Trainer``, which drives a plain Session.
+- ``megatron/``: Megatron-LM's ``pretrain()``, and Megatron-Core's objects in a Session.
 
 Scripts that own their loop:
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import sys
 from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING
 
-from ftrain.runtime.base.framework_packages import PACKAGES
 from ftrain.runtime.base.notices import notice
+from ftrain.runtime.integrations import megatron
 from ftrain.runtime.integrations.interface import (
     AnyAdapter,
     FunctionAdapter,
@@ -47,7 +46,7 @@ BUILT_IN: tuple[AnyAdapter, ...] = (
         connect="ftrain.runtime.integrations.torchtitan:TitanAdapter",
         versions=[requirement("torchtitan")],
     ),
-    *(importlib.import_module(package).ADAPTER for package in PACKAGES.values()),
+    megatron.ADAPTER,
 )
 
 

@@ -629,7 +629,7 @@ def test_imports_within_a_package_go_one_way(package) -> None:
 
 
 def test_a_package_docstring_lists_its_files() -> None:
-    """All of them, and none that is gone.  Megatron's package is named only from inside."""
+    """All of them, and none that is gone."""
     complaints = []
     for source in sources():
         folder = (ROOT / source.path).parent
@@ -638,16 +638,10 @@ def test_a_package_docstring_lists_its_files() -> None:
         named = set(re.findall(r"``([\w/]+(?:\.py|/))``", ast.get_docstring(source.tree)))
         present = {path.name for path in folder.glob("[!_]*.py")}
         present |= {f"{path.parent.name}/" for path in folder.glob("*/__init__.py")}
-        complaints += [f"{source.path} lacks {name}" for name in present - named - {"megatron/"}]
+        complaints += [f"{source.path} lacks {name}" for name in present - named]
         gone = (name for name in named if not any((at / name).exists() for at in (folder, ROOT)))
         complaints += [f"{source.path} names {name}, which does not exist" for name in gone]
     assert not complaints, "\n".join(sorted(complaints))
-
-
-def test_only_its_own_package_names_megatron() -> None:
-    """The rest of ftrain reaches it through the adapters' interfaces."""
-    naming = (one for one in sources() if one.is_package_code and "megatron" in one.text.lower())
-    assert {one.path.rpartition("/")[0] for one in naming} == {"runtime/integrations/megatron"}
 
 
 def test_import_root_links_to_the_folders() -> None:

@@ -1,8 +1,6 @@
 """Megatron-Core's objects in a Session, and Megatron-LM's ``pretrain()`` under ``--attach``.
 
-All of ftrain's support for Megatron is here, and no other module names it.
-``runtime/base/framework_packages.py`` finds this package.  For an export,
-``runtime/integrations/interop/parts.py`` joins the parts that the ranks have saved.
+For an export, ``runtime/integrations/interop/parts.py`` joins the parts that the ranks have saved.
 
 - ``state.py``: saves and restores the model and the optimizer; read this first.
 - ``layout.py``: reads how the rank's model chunks are sharded.

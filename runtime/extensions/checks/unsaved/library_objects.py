@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.runtime.base.framework_packages import PACKAGES
 from ftrain.runtime.extensions.checks.unsaved.liveness import Liveness
 from ftrain.runtime.extensions.checks.unsaved.program import Program
 from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Key, Look
@@ -40,7 +39,7 @@ from ftrain.runtime.state.values.objects import (
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their objects run the training, and ftrain or its adapters save what matters of them.
-_MACHINERY = ("ftrain", "accelerate", "deepspeed", "torchtitan", *PACKAGES, "torch.distributed")
+_MACHINERY = ("ftrain", "accelerate", "deepspeed", "torchtitan", "megatron", "torch.distributed")
 _MACHINERY += ("lightning", "pytorch_lightning", "lightning_fabric", "torch.cuda", "torch.utils")
 _MACHINERY += ("torch.fx", "torch.jit", "tqdm", "tokenizers", "transformers.trainer")
 _MACHINERY += ("transformer_engine",)

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.base.framework_packages import PACKAGES
 from ftrain.runtime.state.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
@@ -38,7 +37,7 @@ from ftrain.runtime.state.values.work import Allowance
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
 _FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
-_FRAMEWORKS |= {"lightning_fabric", "transformer_engine", *PACKAGES, *sys.stdlib_module_names}
+_FRAMEWORKS |= {"lightning_fabric", "transformer_engine", "megatron", *sys.stdlib_module_names}
 _TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
 INSTANCES_MAX = 256  # of one class, in an inventory
 _VALUES_MAX = 16384  # of a look, after which it takes no further object's attributes
