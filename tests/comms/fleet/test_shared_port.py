@@ -197,6 +197,8 @@ def two_sites(connections=1):
             fleets.append(stack.enter_context(closing(fleet)))
         for fleet in fleets:
             fleet.wait_for_view(20)
+        # The coordinator announces a view after it has sent it.
+        until(lambda: any("members" in one.data for one in coordinator.notices), "the notice")
         yield fleets, coordinator, first, seen
 
 
