@@ -20,6 +20,8 @@ def run(folder, *tokens, loses="", stop_at, weight="0.04", code=75, **expected):
             wait_for(lambda: launch.events("resume"))
         if code == 75:
             wait_for((folder / "stop").exists)
+            # The check's result may come first, and a stop during the start saves no new step.
+            wait_for(lambda: launch.events("running"))
             launch.popen.terminate()
         assert launch.wait() == code
     (folder / "stop").unlink(missing_ok=True)
