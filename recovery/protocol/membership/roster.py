@@ -50,8 +50,14 @@ class Trouble:
         return replace(self, nodes=tuple((n, why) for n, why in self.nodes if "lost" in why))
 
     def mistakes(self) -> Trouble:
-        """The failures that no restart can fix: script errors, and a failed final checkpoint."""
-        return Trouble(tuple(f for f in self.failures if f.kind in _MISTAKES))
+        """The failures that no restart can fix: script errors, and a failed final checkpoint.
+
+        Only the first cause of each kind is kept, because ranks describe one mistake differently:
+        after a change to the model, each names a tensor of its own share.
+        """
+        found = [f for f in self.failures if f.kind in _MISTAKES]
+        first = {f.kind: f.cause for f in reversed(found)}
+        return Trouble(tuple(f for f in found if f.cause == first[f.kind]))
 
     @property
     def exit_code(self) -> int:

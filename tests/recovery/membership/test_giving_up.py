@@ -58,6 +58,17 @@ def test_a_mistake_of_the_scripts_is_not_tried_again() -> None:
     assert job.effects == [EndJob(2, f"rank 1 (node 1) can't continue: {failure.cause}")]
 
 
+def test_a_mistake_is_told_once_although_each_rank_has_other_words_for_it() -> None:
+    job, _ = running(max_restarts=3)
+    causes = ("bias has another shape", "weight has another shape", "bias has another shape")
+    failures = [
+        RankFailure(rank, "usage", one, 5 + rank, node=1) for rank, one in enumerate(causes)
+    ]
+    job.say(1, failures=tuple(failures))
+    told = "rank 0 (node 1), rank 2 (node 1) can't continue: bias has another shape"
+    assert job.effects == [EndJob(2, told)]
+
+
 def test_failing_writes_are_told_once_and_then_rarely() -> None:
     job, epoch = running(flush_ticks=10**6)
     told: list[str] = []
