@@ -42,6 +42,25 @@ def schedule_when(launch, condition):
     return wait_for(found, 200)
 
 
+def await_growth(launch):
+    """Wait until the interval is longer than it was at less than half the assumed MTBF.
+
+    That need not be the first interval: the budget lengthens it while the machine is busy.
+    """
+    seen = set()
+
+    def has_grown(now):
+        seen.add((now.snapshot_steps, now.mtbf_s))
+        return any(now.snapshot_steps > steps and now.mtbf_s > 2 * mtbf_s for steps, mtbf_s in seen)
+
+    try:
+        schedule_when(launch, has_grown)
+    except AssertionError as error:
+        error.add_note(f"the intervals and MTBFs were {sorted(seen, key=lambda one: one[1])}")
+        error.add_note(f"the launch showed:\n{launch.shown}")
+        raise
+
+
 def schedule_texts(launch):
     return "\n".join(event["text"] for event in launch.events("schedule"))
 
@@ -78,11 +97,7 @@ def require_plain_weights(launch, skipped=-1):
 
 def test_the_interval_grows_is_kept_over_a_stop_and_shrinks_after_a_kill(tmp_path):
     with launch_job(tmp_path, "none", f"metrics.port={(port := free_port())}") as launch:
-        first = schedule_when(launch, bool)
-        schedule_when(
-            launch,
-            lambda s: s.snapshot_steps > first.snapshot_steps and s.mtbf_s > 2 * first.mtbf_s,
-        )
+        await_growth(launch)
         wait_for(lambda: 'ftrain_assumed_mtbf_seconds{failure="any"}' in get(port, "/metrics"))
         last = schedule_when(launch, bool)
         stop(launch)
