@@ -59,3 +59,32 @@ def test_only_the_imports_differ_from_a_normal_start(tmp_path, monkeypatch):
     assert any(warm for warm, _, _ in starts)  # now and then the stored addresses are taken
     assert [same for _, same, _ in starts] == [expected] * 3
     assert len({number for _, _, own in starts for number in own}) == 12
+
+
+LATE_THREAD = """
+import threading, time
+import torch.distributed
+
+def work():
+    with open("/proc/thread-self/comm", "w") as file:
+        file.write("pt_gloo_runloop")
+    named.set()
+    end_s = time.monotonic() + 0.5
+    while time.monotonic() < end_s:
+        pass
+    print("idle", flush=True)
+
+named = threading.Event()
+threading.Thread(target=work, daemon=True).start()
+named.wait()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["warm", "cold"])
+def test_a_rank_waits_for_gloos_threads_at_exit(tmp_path, monkeypatch, start):
+    (tmp_path / "script.py").write_text(LATE_THREAD)
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    if start == "cold":
+        monkeypatch.delenv("WARM_START_PATH", raising=False)
+    assert subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path) == b"idle\n"

@@ -80,6 +80,12 @@ def _start():
         import warm_interpreter
 
         warm_interpreter.become(options, layers, command)
+    if "LOCAL_RANK" in os.environ:  # a rank that starts normally
+        import atexit
+
+        import gloo_threads
+
+        atexit.register(gloo_threads.wait_until_idle)
     from importlib.machinery import PathFinder
 
     later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]

@@ -5,6 +5,7 @@ import os
 import sys
 import zlib
 
+import gloo_threads
 import process_image
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -75,7 +76,7 @@ def _image(options, variables, layers):
 
 def _sources():
     found = 0
-    for name in ("switch.c", "process_image.py", "warm_interpreter.py"):
+    for name in ("switch.c", "process_image.py", "warm_interpreter.py", "gloo_threads.py"):
         with open(os.path.join(HERE, name), "rb") as file:
             found = zlib.crc32(file.read(), found)
     return found
@@ -145,6 +146,7 @@ def _skip_teardown():
     torch = sys.modules.get("torch") if "torch" in _libraries else None
     if os.getpid() != _command_pid or torch is None:
         return
+    gloo_threads.wait_until_idle()
     if torch.cuda.is_initialized() and "ftrain.runtime.session" in sys.modules:
         return
     gc.collect()  # while finalizers can still import
