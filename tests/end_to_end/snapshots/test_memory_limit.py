@@ -10,12 +10,15 @@ import pytest
 from launching import PATIENT, run_launch, wait_for
 
 from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers
+from ftrain.snapshot.protocol.memory_plan import MARGIN
 
 pytestmark = pytest.mark.end_to_end
 
 LIMIT = 3 << 30
 WIDTH = 2400
 STATE_BYTES = WIDTH**2 * 12
+STEP_BYTES = 4 * STATE_BYTES  # more than both ranks allocate and free within a step
+FREE_BYTES_MIN = int(MARGIN * LIMIT / 2)  # snapshots must give way well before this
 TRAIN = f"""
 import hashlib, os, pathlib, sys, time
 import torch, torch.distributed as dist
@@ -27,11 +30,13 @@ def logged(text):
     return text in pathlib.Path("run/events.jsonl").read_text()
 
 def leak(until):
-    "Take memory slowly, until ftrain has said so."
+    "Take memory slowly, until ftrain has said so. However late it does, nobody is killed."
     held = []
     while not logged(until):
-        spare = host_memory().free_bytes - {LIMIT // 16}
-        held.append(torch.ones(max(spare // 2, 4 << 20), dtype=torch.uint8))
+        free = host_memory().free_bytes
+        if free > {FREE_BYTES_MIN}:
+            spare = free - {LIMIT // 16}
+            held.append(torch.ones(max(spare // 2, 4 << 20), dtype=torch.uint8))
         time.sleep(0.25)
     while logged("a lost node goes back") and not logged("is checkpointed"):
         time.sleep(0.05)
@@ -51,6 +56,7 @@ model = fully_shard(torch.nn.Linear({WIDTH}, {WIDTH}))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=int(sys.argv[1]))
 for step, _ in session.steps():
+    workspace = None
     x = torch.randn(4, {WIDTH}, generator=torch.Generator().manual_seed(100 * step + rank))
     model(x).square().mean().backward()
     optimizer.step()
@@ -58,6 +64,7 @@ for step, _ in session.steps():
     if step == 4 and rank == 0 and os.path.exists("leak"):
         until = pathlib.Path("leak").read_text()
         os.unlink("leak")
+        workspace = torch.ones({STEP_BYTES}, dtype=torch.uint8)  # the leak leaves it to steps
         held = leak(until)
         if until != "checkpoints alone":
             del held
