@@ -116,9 +116,16 @@ async def off_loop(work: Callable[..., _T], *arguments: object) -> _T:
 
 
 def briefly(work: Callable[[], _T], otherwise: _T) -> _T:
-    """The result of a blocking call, or ``otherwise`` if it takes longer than ``BRIEF_S``."""
+    """The result of a blocking call, or ``otherwise`` if it takes longer than ``BRIEF_S``.
+
+    That is also the result if no thread can be started, as when memory is short.
+    """
     try:
-        return _in_thread(work).result(BRIEF_S)
+        future = _in_thread(work)
+    except RuntimeError:
+        return otherwise
+    try:
+        return future.result(BRIEF_S)
     except TimeoutError:
         return otherwise
 

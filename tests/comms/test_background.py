@@ -6,6 +6,9 @@ import asyncio
 import os
 import threading
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from ftrain.comms.driver import BackgroundDriver
 from ftrain.comms.files.background import FileQueue, briefly
@@ -93,3 +96,12 @@ def test_a_brief_call_gives_up_on_a_blocked_read(tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     assert briefly(pipe.read_text, "no answer") == "no answer"
     pipe.write_text("late")
+
+
+def test_a_brief_call_needs_no_thread_but_hides_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rank that is short of memory makes one to say that its checkpoint has failed."""
+    with pytest.raises(RuntimeError, match="its own"):
+        briefly(Mock(side_effect=RuntimeError("its own")), "no answer")
+    refuse = Mock(side_effect=RuntimeError("can't start new thread"))
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    assert briefly(lambda: "answer", "no answer") == "no answer"
