@@ -63,11 +63,18 @@ def test_an_end_that_no_disk_takes_is_no_success(tmp_path: Path, snapshot: str) 
 
 
 def test_an_end_that_found_no_memory_is_no_success(tmp_path: Path) -> None:
+    """The limit leaves room for threads, but not for a copy of the state (96 MB).
+
+    Nor does it for a malloc arena (64 MiB), with which one new thread would take the others' room.
+    """
     body = """
-    if step == 18:
-        import resource
-        taken = int(open("/proc/self/statm").read().split()[0]) * 4096
-        resource.setrlimit(resource.RLIMIT_AS, (taken + (84 << 20), resource.RLIM_INFINITY))"""
+    def limit_address_space(*_):
+        import resource, threading
+        threading.stack_size(1 << 20)
+        taken = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
+        resource.setrlimit(resource.RLIMIT_AS, (taken + (32 << 20), resource.RLIM_INFINITY))
+    if step == 19:  # after the last update, so training needs none of that room
+        optimizer.register_step_post_hook(limit_address_space)"""
     with launched(tmp_path, script(body, width=1_000_000), "snapshot=off") as launch:
         assert launch.wait() == 1, launch.shown
     assert "trained to step 20" in launch.shown
