@@ -53,19 +53,20 @@ class ExitProgress:
 
     def __init__(self, timeout_s: float) -> None:
         self.advanced_s = time.monotonic()  # of the newest progress, or else the beginning
+        self._polled_s = self.advanced_s  # when the newest poll began
         self._cpu_counts_until_s = self.advanced_s + _CPU_TIMEOUTS * timeout_s
         self._work: dict[int, tuple[int, int]] = {}  # by process: bytes written, CPU ticks
         self._pinned_pages = _pinned_pages()
 
     @property
     def idle_s(self) -> float:
-        """The time since the newest progress."""
-        return time.monotonic() - self.advanced_s
+        """How long polls have found no progress.  A delay of this process itself does not count."""
+        return max(0.0, self._polled_s - self.advanced_s)
 
     def poll(self, pids: Iterable[int]) -> bool:
         """Whether there was progress since the last call.  Running processes don't count."""
-        now_s = time.monotonic()
-        cpu_counts = now_s < self._cpu_counts_until_s
+        self._polled_s = time.monotonic()
+        cpu_counts = self._polled_s < self._cpu_counts_until_s
         before = self._work
         self._work = {pid: _work(pid) for pid in pids if is_exiting(pid) or is_dumping_core(pid)}
         advanced = bool(before.keys() - self._work.keys())
@@ -78,7 +79,7 @@ class ExitProgress:
             self._pinned_pages = pinned
             advanced = True
         if advanced:
-            self.advanced_s = now_s
+            self.advanced_s = time.monotonic()
         return advanced
 
 

@@ -11,6 +11,7 @@ import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from slow_exits import SOURCE, is_whole, needs_core_files
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.agent.reaper import Reaper
+from ftrain.launch.common import exits
 from ftrain.launch.common.exits import (
     ExitProgress,
     all_children,
@@ -74,6 +76,30 @@ def test_a_process_that_only_waits_makes_no_progress_until_it_is_gone(killed):
         assert [progress.poll([child.pid]) for _ in range(3)] == [False] * 3
         child.wait()
         assert [progress.poll([child.pid]) for _ in range(2)] == [True, False]
+
+
+def test_a_delay_of_the_observer_is_no_stall(monkeypatch):
+    """On a busy host the agent may lose its CPU during a poll, or before it reads the result."""
+    now_s = 0.0
+    written = 0
+
+    def work(pid):
+        nonlocal now_s
+        now_s += 10
+        return written, 0
+
+    monkeypatch.setattr(exits, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(exits, "is_exiting", lambda pid: True)
+    monkeypatch.setattr(exits, "_is_runnable", lambda pid: False)
+    monkeypatch.setattr(exits, "_pinned_pages", lambda: 0)
+    monkeypatch.setattr(exits, "_work", work)
+    progress = ExitProgress(4)
+    assert (progress.poll([1]), progress.idle_s) == (False, 0)
+    written += 4096
+    assert progress.poll([1])
+    now_s += 3
+    assert progress.idle_s == 0
+    assert (progress.poll([1]), progress.idle_s) == (False, 3)
 
 
 @pytest.mark.exclusive
