@@ -1,11 +1,12 @@
 """Ranks that dump core or take long to exit, under ``ftrain launch``."""
 
 import os
+import shutil
 import signal
 
 import pytest
 from launching import launched, wait_for
-from slow_exits import SOURCE, core_segments, is_whole, needs_core_files, unreaped
+from slow_exits import CORE_PATTERN, SOURCE, core_segments, is_whole, needs_core_files, unreaped
 
 from ftrain.launch.common.exits import is_exiting
 
@@ -119,15 +120,22 @@ def test_a_core_file_is_whole_and_has_no_snapshots(tmp_path, restarts):
     options = (*TWO_NODES, "detection.stop_timeout_s=4", f"--max-restarts={restarts}")
     with launched(tmp_path, script, *options) as launch:
         assert launch.wait(240) == 1 - restarts
-    assert "rank 1 (node 1) died: SIGABRT" in launch.shown
-    (core,) = tmp_path.glob("core*")
-    whole, segments = is_whole(core), core_segments(core)
-    core.unlink()
-    assert whole
+        assert "rank 1 (node 1) died: SIGABRT" in launch.shown
+        assert "has stalled, and is cut off" not in launch.shown
+        sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
+        # Even a dump that is cut off leaves a file. Without "maps", the abort was not the script's.
+        assert "maps" in sizes, sizes
+        cores = list(tmp_path.glob("core*"))
+        assert len(cores) == 1, (sizes, CORE_PATTERN.read_text(), shutil.disk_usage(tmp_path))
+        (core,) = cores
+        assert sizes[core.name], sizes
+        whole, segments = is_whole(core), core_segments(core)
+        core.unlink()
+        assert whole, sizes
+        assert "rank 1 (it writes a core file)" in launch.shown
     lines = (tmp_path / "maps").read_text().splitlines()
     slots = {int(line.split("-")[0], 16) for line in lines if "memfd:ftrain-rank" in line}
     assert slots
     assert {nbytes for address, _, nbytes in segments if address in slots} == {0}
-    assert "rank 1 (it writes a core file)" in launch.shown
     assert launch.events("quarantine") == []
     assert ("step 6 is saved" in launch.shown) == (not restarts)

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 PTRACE_SEIZE, WAIT_ALL = 0x4206, 0x40000000
+CORE_PATTERN = Path("/proc/sys/kernel/core_pattern")
 
 needs_core_files = pytest.mark.skipif(
-    not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core")
+    not CORE_PATTERN.read_text().startswith("core")
     or resource.getrlimit(resource.RLIMIT_CORE)[1] != resource.RLIM_INFINITY,
     reason="this system writes no core files into the working directory",
 )
