@@ -4,7 +4,7 @@ import runpy
 
 import pytest
 import torch
-from launching import run_launch
+from launching import WAIT_FOR_PARITY, run_launch
 
 from ftrain.launch.cli import main
 
@@ -25,13 +25,15 @@ def train(model, optimizer):
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     model, optimizer = stage(dist.get_rank())
-    for _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS).steps():
+    for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS).steps():
+        if step == 4:
+            wait_for_parity()
         dist.barrier(); train(model, optimizer)
 """
 
 
 def launch(folder, options, steps=16, **expected):
-    (folder / "job.py").write_text(f"STEPS = {steps}" + JOB)
+    (folder / "job.py").write_text(f"STEPS = {steps}" + WAIT_FOR_PARITY + JOB)
     return run_launch(folder, *options.split(), script="job.py", **expected).shown
 
 
@@ -57,7 +59,7 @@ def assert_export_equals_plain_pytorch(folder, ranks):
 @pytest.mark.end_to_end
 def test_stages_recover_from_memory_and_export(tmp_path):
     options = "--nproc-per-node 2 faults=kill_rank faults.rank=1 faults.at_step=8"
-    assert "from memory" in launch(tmp_path, options, checks=["exact"])
+    assert "Restarted from memory" in launch(tmp_path, options, checks=["exact"])
     assert_export_equals_plain_pytorch(tmp_path, 2)
 
 
@@ -65,7 +67,8 @@ def test_stages_recover_from_memory_and_export(tmp_path):
 def test_stages_recover_from_parity_and_from_disk_with_as_many_ranks_only(tmp_path):
     options = "--local-nodes 3 faults=kill_node faults.node=1 faults.at_step=11"
     options += " snapshot.parity_lag_max=1"
-    assert "from parity" in launch(tmp_path, options, steps=14, checks=["exact"])
+    shown = launch(tmp_path, options, steps=14, checks=["exact"])
+    assert "Restarted from memory, rebuilt from other nodes' parity" in shown, shown
     assert "launch with 3 ranks" in launch(tmp_path, "--nproc-per-node 1", code=2)
     assert "step 14" in launch(tmp_path, "--nproc-per-node 3 snapshot=off")
     assert_export_equals_plain_pytorch(tmp_path, 3)

@@ -2,7 +2,7 @@
 
 import pytest
 from forked_script import imported, python
-from launching import run_launch
+from launching import WAIT_FOR_PARITY, run_launch
 
 HEAD = """
 import collections, dataclasses, os, sys, time, numpy, torch, torch.distributed as dist, ftrain
@@ -119,7 +119,9 @@ def start():
 first = start()
 session = make(16)
 ahead = session.state.setdefault("ahead", first)
-for _ in session.steps():
+for step, _ in session.steps():
+    if step == 10:  # from step 6 on, the batch is too large to be copied to the other node
+        wait_for_parity()
     train(ahead.batch[-4:]); advance(ahead)
 plain = start()
 for _ in range(16):
@@ -132,7 +134,8 @@ assert torch.equal(ahead.batch, plain.batch)
 def test_a_batch_that_grows_to_many_megabytes_outlives_its_node(tmp_path):
     options = "--local-nodes 2 --spares 1 faults=kill_node faults.node=1 faults.at_step=14"
     options += " snapshot.parity_lag_max=1"
-    assert "from parity" in launch(tmp_path, GROWING, options, checks=["exact"])
+    shown = launch(tmp_path, WAIT_FOR_PARITY + GROWING, options, checks=["exact"])
+    assert "Restarted from memory, rebuilt from other nodes' parity" in shown, shown
 
 
 @pytest.mark.end_to_end

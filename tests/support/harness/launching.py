@@ -30,6 +30,18 @@ PATIENT = ("detection.hang_s=40", "detection.node_lease_s=40")
 INTERVAL = 3
 SETTINGS = (*PATIENT, f"snapshot.every_steps={INTERVAL}", "snapshot.overhead_max=1")
 
+# For the script of a rank. `snapshot.parity_lag_max` holds only once a snapshot that needs parity
+# is committed. On a busy machine, short steps reach the loss of a node before that.
+WAIT_FOR_PARITY = """
+def wait_for_parity():
+    "Until every node has computed parity, if there are several."
+    import os, pathlib, time
+    nodes = int(os.environ["GROUP_WORLD_SIZE"])
+    events = pathlib.Path("run/events.jsonl")
+    while nodes > 1 and events.read_text().count('"kind":"parity"') < nodes:
+        time.sleep(0.02)
+"""
+
 
 def with_settings(tokens: Sequence[str], settings: Sequence[str] = SETTINGS) -> list[str]:
     """``tokens``, after those of ``settings`` whose key or group they don't set themselves."""
