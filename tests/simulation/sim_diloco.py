@@ -379,8 +379,8 @@ class World:
         schedule, before = self.case.schedule, self.previous(record)
         full = [one.group for one in before.roster if one.steps == schedule.inner_steps]
         arrived = self.arrived[record.purpose, record.step, record.fragment]
-        grace_s = before.round_s * (0.25 + schedule.overlap / schedule.inner_steps)
-        grace_s = min(max(grace_s, 1.0), self.case.deadline_s)
+        overlap_s = before.round_s * schedule.overlap / schedule.inner_steps
+        grace_s = min(max(before.round_s / 4 + overlap_s, 1.0), overlap_s + self.case.deadline_s)
         late = [number for number in late if not self.groups[number].behind]
         assert not late or self.now_s - min(arrived.values()) >= grace_s, (
             "a group is called late before its grace is over"

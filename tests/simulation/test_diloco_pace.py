@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import random
 import sys
 import textwrap
 from collections import Counter
 
 import pytest
-from sim_diloco import FAULTS, World, draw, failure, shrink
+from sim_diloco import FAULTS, Case, World, draw, failure, shrink
 
 from ftrain.runtime.extensions.replicas.diloco.pace import OwnPace
 from ftrain.runtime.extensions.replicas.diloco.protocol import pacing, rounds
@@ -40,8 +39,15 @@ MUTANTS = {
         0,
     ),
     "each poll renews the grace": (Attendance, "undecided", "self.awaited_s is None", "True", 0),
-    "no grace": (Attendance, "_is_overdue", "min(max(grace_s, _GRACE_MIN_S),", "min(0,", 0),
+    "no grace": (Attendance, "_is_overdue", "min(grace_s,", "min(0,", 0),
     "no deadline": (Attendance, "_is_overdue", "self.deadline_s", "1e9", 11),
+    "the deadline includes the overlap": (
+        Attendance,
+        "_is_overdue",
+        "overlap_s + self.deadline_s",
+        "self.deadline_s",
+        937646577,
+    ),
     "an early group hurries the others": (Attendance, "_is_urgent", "now_s >=", "True or 0 >=", 4),
     "no round ends early": (Attendance, "must_hurry", "steps_left > slack", "False", 1),
     "a group hurries after it has arrived": (
@@ -92,6 +98,24 @@ def simulate(seeds):
 
 def test_a_few_schedules():
     assert simulate(range(5))["late"]
+
+
+def test_a_schedule_with_a_deadline_shorter_than_the_overlap():
+    case = draw(937646577)
+    assert case.deadline_s < case.schedule.overlap * min(case.steps_s), "choose another seed"
+    assert World(case).run()["steady"]
+
+
+@pytest.mark.parametrize("deadline_s", [0.5, 1.2, 60.0])  # the overlap takes 2 s
+def test_one_stall_costs_equal_groups_at_most_one_exchange(deadline_s):
+    schedule = Schedule(inner_steps=30, fragments=3, overlap=5)
+    world = World(Case(1, schedule, (0.4, 0.4), deadline_s, ((2.0, "stall", 1),)))
+    world.run()
+    # A group may stall again in the last round. The roll calls after that have step 0.
+    end = world.last_step - 2 * schedule.inner_steps
+    records = [one for one in world.records.values() if 0 < one.step < end]
+    late = [effort.group for one in records for effort in one.efforts if effort.missed]
+    assert late in ([], [1])
 
 
 @pytest.mark.slow

@@ -134,5 +134,8 @@ class Attendance:
             return False
         schedule = self.schedule
         round_s = self.record.round_s or self.awaited_s - self.began_s
-        grace_s = round_s * (_GRACE_SHARE + schedule.overlap / schedule.inner_steps)
-        return now_s >= self.awaited_s + min(max(grace_s, _GRACE_MIN_S), self.deadline_s)
+        overlap_s = round_s * schedule.overlap / schedule.inner_steps
+        grace_s = max(round_s * _GRACE_SHARE + overlap_s, _GRACE_MIN_S)
+        # The others train on during the overlap, so a group may stay that far behind for good.
+        # Only then do they wait, which is what the deadline limits.
+        return now_s >= self.awaited_s + min(grace_s, overlap_s + self.deadline_s)
