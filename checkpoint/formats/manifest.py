@@ -337,7 +337,8 @@ def _decode(where: str, content: bytes, kind: type[_T]) -> _T:
     except BAD_INPUT as error:
         newest = MANIFEST_FORMAT if kind is Manifest else FORMAT
         number = _other_format(content, newest)
-        if number is None:
+        # Manifests have a higher format number than other records, so a misplaced one looks newer.
+        if number is None or _is_manifest(content):
             raise CorruptionError(f"{where} is damaged: {error}") from None
         raise StateError(
             f"{where} is in format {number}, this ftrain reads up to format {newest}: use the "
@@ -346,6 +347,14 @@ def _decode(where: str, content: bytes, kind: type[_T]) -> _T:
     if encode_record(found) != content:
         raise CorruptionError(f"{where} does not match its digest: it is damaged")
     return found
+
+
+def _is_manifest(content: bytes) -> bool:
+    try:
+        msgspec.json.decode(content, type=Manifest)
+    except BAD_INPUT:
+        return False
+    return True
 
 
 def _other_format(content: bytes, newest: int) -> int | None:

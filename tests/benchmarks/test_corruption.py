@@ -20,7 +20,7 @@ def test_every_corruption_is_noticed_and_none_is_loaded(monkeypatch: pytest.Monk
     ours = found["ftrain"]["ends"]
     # Where the newest version could not be loaded an older one was, and that was told.  A bit of
     # the zeros between chunks is nobody's data: it is found by verify.
-    assert set(ours) <= {"noticed, loaded right", "harmless to the load"}
+    assert set(ours) <= {"noticed, loaded right", "harmless to the load"}, found["ftrain"]
     assert ours["noticed, loaded right"] >= 195
     assert {kind.partition(":")[0] for kind in found["ftrain"]["by_kind"]} == set(corruption.KINDS)
     for peer in ("torch.save", "DCP", "safetensors"):

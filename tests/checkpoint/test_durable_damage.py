@@ -15,7 +15,7 @@ from durable_samples import files, save
 from image_samples import make_identity, make_image
 
 from ftrain.checkpoint.formats.digest import digest_of
-from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.formats.manifest import DurableVersion, decode_fence
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import Survey
@@ -39,6 +39,34 @@ def test_records_of_another_format_are_refused_by_name(store: DurableStore, name
         path.write_text(json.dumps(record))
         with pytest.raises(StateError, match=r"format [14].*use the ftrain that wrote it"):
             store.survey()
+
+
+def test_a_manifest_in_the_place_of_another_record_is_damage(store: DurableStore) -> None:
+    """Its format number is higher than theirs, but no newer ftrain wrote it."""
+    older = save(store, 3, 7)
+    newer = save(store, 3, 8)
+    fence = newer.path.with_name("fence.json")
+    manifest = newer.path.read_bytes()
+    newer.path.write_bytes(fence.read_bytes())
+    fence.write_bytes(manifest)
+    survey = store.survey()
+    assert survey.versions == (older,)
+    assert [problem.partition(" is damaged")[0] for problem in survey.problems] == [
+        str(fence),
+        str(newer.path),
+    ]
+    (store.directory / "marks.json").write_bytes(manifest)
+    with pytest.raises(RunDirectoryError, match=r"marks\.json is damaged"):
+        store.survey()
+
+
+def test_a_newer_fence_may_have_the_format_number_of_manifests(store: DurableStore) -> None:
+    version = save(store, 3, 7)
+    path = version.path.with_name("fence.json")
+    newer = replace(decode_fence(path), format=version.manifest.format)
+    path.write_bytes(newer.encode())
+    with pytest.raises(StateError, match="use the ftrain that wrote it"):
+        store.survey()
 
 
 def test_a_forged_world_is_refused_before_its_ranks_are_counted(store: DurableStore) -> None:
