@@ -208,7 +208,7 @@ def test_a_defaultdict_keeps_a_standard_factory_and_no_other() -> None:
     [
         (random.Random(1), lambda g: g.gauss()),
         (np.random.RandomState(1), lambda g: g.randn()),
-        (np.random.default_rng(), lambda g: (g.random(), g.spawn(1)[0].random())),
+        (np.random.default_rng(2**127 + 1), lambda g: (g.random(), g.spawn(1)[0].random())),
         (np.random.default_rng([1, 2**70]), lambda g: g.spawn(1)[0].random()),
         (np.random.Generator(np.random.Philox(1)), lambda g: g.random()),
         (torch.Generator(), lambda g: torch.rand(1, generator=g).item()),

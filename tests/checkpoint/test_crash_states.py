@@ -8,7 +8,6 @@ left is read, checked and swept by the real store.  What is checked is in power_
 
 from __future__ import annotations
 
-import random
 import shutil
 import time
 from collections import Counter
@@ -100,10 +99,8 @@ def test_fifty_histories(place: Path) -> None:
 
 
 @pytest.mark.soak
-def test_fresh_histories(place: Path) -> None:
-    first = random.Random(time.time_ns()).randrange(10**6, 10**9)
-    print(f"fresh histories from {first}")
-    explore_all(place, range(first, first + FRESH))
+def test_fresh_histories(place: Path, fresh_seed: int) -> None:
+    explore_all(place, range(fresh_seed, fresh_seed + FRESH))
 
 
 @pytest.mark.soak

@@ -7,8 +7,6 @@ ones, and kills at 200.
 from __future__ import annotations
 
 import os
-import random
-import time
 from pathlib import Path
 
 import pytest
@@ -80,10 +78,8 @@ def test_two_hundred_points(tmp_path: Path) -> None:
 @needs_root
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_fresh_points(tmp_path: Path) -> None:
-    first = random.Random(time.time_ns()).randrange(10**6, 10**9)
-    print(f"fresh points from {first}")
-    cut_at_points(tmp_path, range(first, first + POINTS))
+def test_fresh_points(tmp_path: Path, fresh_seed: int) -> None:
+    cut_at_points(tmp_path, range(fresh_seed, fresh_seed + POINTS))
 
 
 @needs_root

@@ -3,6 +3,8 @@
 import ast
 import importlib.metadata
 import json
+import os
+import random
 import re
 import shutil
 import subprocess
@@ -10,8 +12,11 @@ import sys
 import tomllib
 from collections import Counter
 
+import numpy as np
 import pytest
+import seeds
 import tier_costs
+import torch
 from locations import ROOT, TESTS
 from module_path import MODULES
 from packaging.requirements import Requirement
@@ -226,3 +231,41 @@ def test_one_launch_over_the_budget_fails_the_tier(tier, budget, tmp_path, capsy
     shown = capsys.readouterr().out.rpartition(f"== {tier} tier: ")[2]
     assert shown.startswith(f"2 tests, {budget + 1} of {budget} launches, 9 CPU seconds")
     assert re.findall(r"\w+\.py", shown) == ["costly.py", "cheap.py"]
+
+
+DRAWS_A_SEED = """
+import pytest
+
+@pytest.mark.fresh_seed
+@pytest.mark.parametrize("case", ["a b"])
+def test_marked(fresh_seed, case):
+    pytest.fail(f"drew {fresh_seed}.")
+
+def test_unmarked(fresh_seed):
+    pass
+"""
+
+
+def test_a_test_begins_with_seeded_generators():
+    assert random.random() == random.Random(seeds.TEST_SEED).random()
+    assert np.random.rand() == np.random.RandomState(seeds.TEST_SEED + 1).rand()
+    assert torch.initial_seed() == seeds.TEST_SEED + 2
+
+
+def test_a_fresh_seed_needs_a_marker_and_its_failure_can_be_repeated(tmp_path):
+    (tmp_path / "test_planted.py").write_text(DRAWS_A_SEED)
+    environment = {name: value for name, value in os.environ.items() if name != seeds.VARIABLE}
+    environment["PYTHONPATH"] = str(HERE)
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+
+    def run(command):
+        command = command.replace(".venv/bin/pytest", f"{sys.executable} -m pytest -p seeds")
+        options = {"cwd": tmp_path, "env": environment, "capture_output": True, "text": True}
+        return subprocess.run(command, shell=True, **options).stdout
+
+    first = run(".venv/bin/pytest")
+    assert "1 failed" in first
+    assert "1 error" in first
+    assert "mark this test fresh_seed or soak" in first
+    drew = re.search(r"drew \d+\.", first)[0]
+    assert drew in run(re.search(r"To repeat this failure -+\n(.*)", first)[1])

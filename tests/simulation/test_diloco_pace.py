@@ -120,12 +120,15 @@ def test_one_stall_costs_equal_groups_at_most_one_exchange(deadline_s):
 
 @pytest.mark.slow
 def test_many_schedules_with_every_kind_of_fault():
-    fresh = random.SystemRandom().randrange(1 << 30)
-    simulate(range(fresh, fresh + 10))
-    seen = simulate(range(5, 115))
+    seen = simulate(range(5, 125))
     print(seen)
     assert min(seen[kind] for kind in (*FAULTS, "admitted", "late", "hurried", "steady")) >= 100
     assert seen["stall at the end"] >= 20
+
+
+@pytest.mark.fresh_seed
+def test_fresh_schedules(fresh_seed):
+    simulate(range(fresh_seed, fresh_seed + 100))
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 """Coordinator failover in the simulated world."""
 
-import random
 from collections import Counter
 from dataclasses import replace
 
@@ -35,9 +34,8 @@ def test_some_seeds():
 
 
 @pytest.mark.soak
-def test_many_seeds():
-    fresh = [random.randrange(10**9) for _ in range(24)]
-    print(run([*range(500), *fresh]))
+def test_many_seeds(fresh_seed):
+    print(run([*range(500), *range(fresh_seed, fresh_seed + 24)]))
 
 
 def training(seed, node_lease):

@@ -94,10 +94,8 @@ def test_quick_seeds() -> None:
 
 
 @pytest.mark.soak
-def test_fresh_seeds() -> None:
-    first = random.Random(time.time_ns()).randrange(10**6, 10**9)
-    print(f"fresh seeds from {first}")
-    run_seeds(range(first, first + FRESH_SEEDS))
+def test_fresh_seeds(fresh_seed: int) -> None:
+    run_seeds(range(fresh_seed, fresh_seed + FRESH_SEEDS))
 
 
 @pytest.mark.soak

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections import Counter
 from dataclasses import replace
 
@@ -44,9 +43,8 @@ def test_quick_seeds():
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_many_fixed_and_fresh_seeds():
-    first = random.Random(time.time_ns()).randrange(10**6, 10**9)
-    delivered = run_seeds([*range(1600), *range(first, first + 200)])
+def test_many_fixed_and_fresh_seeds(fresh_seed):
+    delivered = run_seeds([*range(1600), *range(fresh_seed, fresh_seed + 200)])
     print({kind: delivered[kind] for kind in KINDS})
     assert [kind for kind in KINDS if delivered[kind] < 200] == []
 

@@ -169,15 +169,23 @@ def test_ranks_that_moved_away_are_surplus_after_the_next_commit() -> None:
     assert made.ranks() == [0]
 
 
-def test_random_groups_never_lose_a_committed_version() -> None:
-    fresh = random.randrange(1 << 30)
-    print("fresh seeds from", fresh)
+def walk_all(seeds: range) -> Counter[str]:
     total: Counter[str] = Counter()
-    for seed in [*range(280), *range(fresh, fresh + 70)]:
+    for seed in seeds:
         try:
             total.update(walk(Custody, seed).counts)
         except Violation as violation:
             pytest.fail(f"seed {seed}: {violation}")
+    return total
+
+
+@pytest.mark.fresh_seed
+def test_fresh_groups_never_lose_a_committed_version(fresh_seed: int) -> None:
+    walk_all(range(fresh_seed, fresh_seed + 350))
+
+
+def test_random_groups_never_lose_a_committed_version() -> None:
+    total = walk_all(range(350))
     print(dict(total))
     for what in (
         "granted",

@@ -3,7 +3,6 @@ these must catch."""
 
 from __future__ import annotations
 
-import random
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -86,10 +85,8 @@ def test_what_was_protected_comes_back() -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_fresh_schedules() -> None:
-    fresh = random.randrange(1 << 30)
-    print("fresh seeds from", fresh)
-    play_all(range(fresh, fresh + 1500))
+def test_fresh_schedules(fresh_seed: int) -> None:
+    play_all(range(fresh_seed, fresh_seed + 1500))
 
 
 # ---------------------------------------------------------------- mutants

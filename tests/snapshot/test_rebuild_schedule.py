@@ -136,14 +136,19 @@ class World:
 
 
 def test_a_rebuild_ends_exactly_or_says_why_it_cannot():
-    faults, fresh = Counter(), random.randrange(1 << 32)
-    print("fresh seeds from", fresh)
-    for seed in (*range(1000), *range(fresh, fresh + 300)):
+    faults = Counter()
+    for seed in range(1300):
         faults += World(seed).run()
     print(faults)
     assert len(faults) == 9
     assert min(faults.values()) >= 200
     assert faults.total() >= (1 + 5) * 1300
+
+
+@pytest.mark.fresh_seed
+def test_fresh_rebuilds(fresh_seed):
+    for seed in range(fresh_seed, fresh_seed + 1300):
+        World(seed).run()
 
 
 MUTANTS = {

@@ -118,11 +118,15 @@ def test_without_faults_ranks_agree_on_every_snapshot():
 
 
 def test_after_faults_ranks_agree_again():
-    fresh = random.randrange(1 << 30)
-    print("fresh seed:", fresh)
-    faults = sum((World(seed, faulty=True).run() for seed in (*range(25), fresh)), Counter())
+    faults = sum((World(seed, faulty=True).run() for seed in range(26)), Counter())
     assert len(faults) == 4
     assert min(faults.values()) >= 200, faults
+
+
+@pytest.mark.fresh_seed
+def test_after_fresh_faults_ranks_agree_again(fresh_seed):
+    for seed in range(fresh_seed, fresh_seed + 25):
+        World(seed, faulty=True).run()
 
 
 class WithoutLead(Scheduler):

@@ -500,7 +500,7 @@ def test_nonsense_on_the_local_socket_costs_only_that_connection(tmp_path: Path)
                             pass
             raw = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             raw.connect(manager.socket_path)
-            raw.send(os.urandom(1000))
+            raw.send(random.randbytes(1000))
             raw.close()
             assert rank.restored(1) == {0: state(0, 1)}
             assert rank.capture(5), rank.client.denied
@@ -530,7 +530,7 @@ def test_garbage_on_the_data_port_is_survived(tmp_path: Path) -> None:
         for size in (0, 1, 100, 100_000):
             stranger = socket.create_connection((host, int(port)))
             with stranger, contextlib.suppress(OSError):
-                stranger.sendall(os.urandom(size))
+                stranger.sendall(random.randbytes(size))
         with Rank(manager) as rank:
             assert rank.capture(1)
 

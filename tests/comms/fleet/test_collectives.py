@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import socket
 import time
@@ -356,7 +355,7 @@ def test_strangers_do_not_keep_members_out() -> None:
     places = [meeting.place for meeting in meetings]
     host, _, port = places[1].address.rpartition(":")
     strangers = [socket.create_connection((host, int(port))) for _ in range(150)]
-    strangers[0].sendall(os.urandom(1000))
+    strangers[0].sendall(random.randbytes(1000))
     with ThreadPoolExecutor(2) as pool:
         made = list(pool.map(lambda m: m.join(1, places, LINKS["tcp"], timeout_s=5), meetings))
         list(pool.map(lambda ring: ring.close(), made))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import fcntl
 import os
 import random
-import secrets
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -153,9 +152,8 @@ def attack(dial: Dial, seed: int, frames: int, said: object = None) -> None:
 @pytest.fixture(params=["fixed", pytest.param("fresh", marks=pytest.mark.soak)])
 def draw(request: pytest.FixtureRequest) -> tuple[int, int]:
     """A seed, and the number of frames."""
-    fresh = int(os.environ.get("FTRAIN_TEST_SEED", secrets.randbelow(10**9)))
-    print(f"seed {(found := 1 if request.param == 'fixed' else fresh)}")
-    return found, FRAMES[request.param]
+    seed = 1 if request.param == "fixed" else request.getfixturevalue("fresh_seed")
+    return seed, FRAMES[request.param]
 
 
 @pytest.mark.slow

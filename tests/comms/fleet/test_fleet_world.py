@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -95,9 +94,8 @@ def test_every_schedule_ends_well(seeds) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_fresh_schedules() -> None:
-    begin = int(os.environ.get("FTRAIN_TEST_SEED", random.SystemRandom().randrange(10**9)))
-    for seed in range(begin, begin + 1500):
+def test_fresh_schedules(fresh_seed: int) -> None:
+    for seed in range(fresh_seed, fresh_seed + 1500):
         ended_well(seed)
 
 

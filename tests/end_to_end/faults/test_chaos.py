@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,6 @@ from ftrain.comms.errors import FtrainError
 from ftrain.recovery.injection.targets import check_memory_trap
 
 ALL = range(40)
-FRESH = int(os.environ.get("FTRAIN_CHAOS_SEED", time.time_ns() % 10**6))
 FRESH_COUNT = int(os.environ.get("FTRAIN_CHAOS_COUNT", "40"))
 
 
@@ -58,6 +56,8 @@ def test_forty_schedules(tmp_path: Path, undisturbed: dict[int, list[History]], 
 
 @pytest.mark.soak
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("seed", range(FRESH, FRESH + FRESH_COUNT))
-def test_fresh_schedules(tmp_path: Path, undisturbed: dict[int, list[History]], seed: int) -> None:
-    survive(tmp_path, draw(seed, oom=can_trap_memory(), down_s=30.0), undisturbed)
+@pytest.mark.parametrize("number", range(FRESH_COUNT))
+def test_fresh_schedules(
+    tmp_path: Path, undisturbed: dict[int, list[History]], fresh_seed: int, number: int
+) -> None:
+    survive(tmp_path, draw(fresh_seed + number, oom=can_trap_memory(), down_s=30.0), undisturbed)

@@ -37,13 +37,13 @@ def kill_until_back(fleet: Fleet, group: int) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_twenty_joins_and_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_twenty_joins_and_leaves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fresh_seed: int
+) -> None:
     """All that take part in a step have the same state after it, and no sample is averaged twice
     or left out; some are killed at any moment and come back, too."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches, and a long one")
-    seed = int(os.environ.get("FTRAIN_TEST_SEED", random.SystemRandom().randrange(10**9)))
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = random.Random(fresh_seed)
     fleet = Fleet(tmp_path, 2, *STEPS)
     fleet.wait_for_step(0, 5)
     guests: list[Guest] = []

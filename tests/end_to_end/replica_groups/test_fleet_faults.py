@@ -87,11 +87,11 @@ def test_a_wrong_fault_is_refused_before_anything_starts(
 
 
 @pytest.mark.soak
-def test_all_groups_agree_after_every_kind_of_fault(tmp_path: Path) -> None:
+def test_all_groups_agree_after_every_kind_of_fault(tmp_path: Path, fresh_seed: int) -> None:
     """In random order, on random groups; the first one is spared, so that no step is made twice."""
     kinds = ["sigkill", "sigstop", "segfault", "exit", "exception", "gil_hang", "node", "smp"]
     kinds += ["worker_server", "agent", "coordinator", "fleet_coordinator"]
-    chance = random.SystemRandom()
+    chance = random.Random(fresh_seed)
     faults = ",".join(
         f"{{kind:{kind},at_step:{100 * (1 + number)},group:{chance.randint(1, 2)}}}"
         for number, kind in enumerate(chance.sample(kinds, len(kinds)))

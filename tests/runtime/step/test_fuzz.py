@@ -8,10 +8,8 @@ directory.
 
 from __future__ import annotations
 
-import random
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -39,5 +37,5 @@ def test_for_a_while(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(SOAK_S + 120)
-def test_for_ten_minutes(tmp_path: Path) -> None:
-    fuzz(tmp_path, random.Random(time.time_ns()).randrange(10**6, 10**9), SOAK_S)
+def test_for_ten_minutes(tmp_path: Path, fresh_seed: int) -> None:
+    fuzz(tmp_path, fresh_seed, SOAK_S)
