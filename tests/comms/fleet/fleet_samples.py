@@ -128,6 +128,11 @@ def fleet_of(
     try:
         until(lambda: all(peer.sums() for peer in peers), "the first sum")
         yield coordinator, peers
+    except AssertionError as error:
+        error.add_note(f"coordinator: {coordinator.machine.phase}, {coordinator.notices[-10:]}")
+        for peer in peers:
+            error.add_note(f"peer {peer.number}: exit {peer.process.poll()}, {peer.said[-2:]}")
+        raise
     finally:
         for peer in peers:
             peer.end()
