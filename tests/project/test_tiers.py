@@ -162,6 +162,9 @@ def test_busy():
 
 @mark.soak
 def test_soak(): pass
+
+@mark.fresh_seed
+def test_fresh(): pass
 """
 
 
@@ -203,6 +206,7 @@ def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
         "unmarked": ("quick", 1),
         "busy": ("slow", 0),
         "soak": ("soak", 0),
+        "fresh": ("extended", 0),
     }
     assert records["busy"]["cpu_s"] > 0.25
     assert re.findall(r"^ERROR \S+::(\w+)", shown, re.MULTILINE) == ["test_unmarked"]
@@ -210,7 +214,7 @@ def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
 
 
 def test_a_tier_runs_only_its_tests(planted):
-    assert list(planted("--tier=extended")[1]) == ["job[3]"]
+    assert list(planted("--tier=extended")[1]) == ["job[3]", "fresh"]
 
 
 def test_an_area_runs_only_its_tests(planted):

@@ -20,24 +20,26 @@ TEST_SEED = 30_011
 _FRESH = pytest.StashKey()
 
 
-def _seed_generators(seed):
+def _seed_generators(item, seed):
     random.seed(seed)
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed(seed + 1)  # all three use the same algorithm
     if torch := sys.modules.get("torch"):
-        torch.manual_seed(seed + 2)
+        # Seeding all devices takes milliseconds, which adds up over thousands of tests.
+        generators = torch if item.get_closest_marker("gpu") else torch.default_generator
+        generators.manual_seed(seed + 2)
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup():
+def pytest_runtest_setup(item):
     """A module's or the session's fixtures are set up before :func:`fixed_seeds`."""
-    _seed_generators(SHARED_FIXTURES_SEED)
+    _seed_generators(item, SHARED_FIXTURES_SEED)
 
 
 @pytest.fixture(autouse=True)
-def fixed_seeds():
+def fixed_seeds(request):
     """The same numbers, whichever tests and shared fixtures ran before."""
-    _seed_generators(TEST_SEED)
+    _seed_generators(request.node, TEST_SEED)
 
 
 @pytest.fixture

@@ -68,6 +68,8 @@ def tier_of(item):
         return "soak"
     if "end_to_end" in markers:
         return next((tier for tier, _, entry in TABLE if names(entry, test)), "extended")
+    if "fresh_seed" in markers:
+        return "extended"
     if "gpu" in markers:
         return "gpu"
     if "slow" in markers or area_of(item.path) or needs_dev_extra(item.path):
@@ -103,7 +105,10 @@ def _is_left_out(path, config):
     if config.option.tier == ["quick"] and not is_in_quick_tier(path):
         return True
     areas = config.option.area
-    return bool(areas) and area_of(path) not in areas
+    if not areas or area_of(path) in areas:
+        return False
+    # The simulations' fresh seeds are in the extended tier too, as a part of this area.
+    return "faults" not in areas or "mark.fresh_seed" not in path.read_text()
 
 
 class _NotImported(pytest.File):
