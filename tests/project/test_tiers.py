@@ -259,7 +259,7 @@ def test_a_test_begins_with_seeded_generators():
 def test_a_fresh_seed_needs_a_marker_and_its_failure_can_be_repeated(tmp_path):
     (tmp_path / "test_planted.py").write_text(DRAWS_A_SEED)
     environment = {name: value for name, value in os.environ.items() if name != seeds.VARIABLE}
-    environment["PYTHONPATH"] = str(HERE)
+    environment["PYTHONPATH"] = str(BY_MODULE_NAME["seeds"].parent)
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
 
     def run(command):
