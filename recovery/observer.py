@@ -136,6 +136,11 @@ class Observer:
         quiet = tuple(filter(None, states))
         self.quiet = () if all(state.exited for state in quiet) else quiet
 
+    def read_progress(self) -> None:
+        """Update ``steps_done`` without a poll, which would judge ranks that have ended."""
+        pages = (watched.page for watched in self._watched.values())
+        self.steps_done = min((page[Word.STEPS_DONE] for page in pages), default=0)
+
     def expect_stack(self, rank: int) -> None:
         """The rank is about to be asked for its stack; writing that is no sign of work."""
         if rank in self._watched:

@@ -57,6 +57,7 @@ class RankMonitor:
         self._findings: list[RankFailure] = []  # held back for the coordinator's verdict
         self._restarting = False
         self._was_stalled = False  # then the coordinator has to learn that it is over
+        self._steps_done_at_stall = math.inf  # until a later step has been reported
         self._quiet_until_s = 0.0
         self._first_report_s = math.inf  # due even if empty: it says which ranks are here
         self._ended_waits: tuple[tuple[str, float], ...] = ()  # of earlier generations
@@ -90,6 +91,7 @@ class RankMonitor:
     def end(self) -> None:
         """Stop monitoring the ranks."""
         if self._observer is not None:
+            self._observer.read_progress()  # the last steps may have come after the newest poll
             self._report(final=True)
             self._ended_waits = self._observer.ended_waits.known
             self._observer.close()
@@ -99,6 +101,7 @@ class RankMonitor:
             task.cancel()
         self._group = self._observer = self._probe = None
         self._findings, self._restarting = [], False
+        self._steps_done_at_stall = math.inf
 
     def boundaries(self, step: int, collectives: Mapping[int, int]) -> None:
         """How many collectives ranks of all nodes had enqueued at boundary ``step``."""
@@ -156,7 +159,14 @@ class RankMonitor:
         steps, digests = observer.new_records()
         stalled = () if final or paused else observer.stalled
         quiet = () if final or paused else observer.quiet
-        due = self._was_stalled or now_s > self._first_report_s
+        # Only a completed step proves that a stall has ended.  A GPU completes it after its host,
+        # so there may be nothing else to report by then.
+        recovered = observer.steps_done > self._steps_done_at_stall
+        if stalled:
+            self._steps_done_at_stall = max(state.steps_done for state in stalled)
+        elif recovered:
+            self._steps_done_at_stall = math.inf
+        due = self._was_stalled or recovered or now_s > self._first_report_s
         counts = observer.new_counts()
         if steps or digests or counts or stalled or quiet or findings or due:
             self._was_stalled, self._first_report_s = bool(stalled or quiet), math.inf
