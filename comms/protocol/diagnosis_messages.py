@@ -169,6 +169,7 @@ class ProbeOrder:
     epoch: int
     round: int
     peers: tuple[tuple[int, str], ...]  # node, probe address
+    time_factor: int = 1  # multiplies the probe's time limits, for agents on a busy host
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +181,7 @@ class ProbeResult:
     round: int
     delays: tuple[tuple[int, float], ...]  # receiving node, seconds for PROBE_BYTES or CUT
     lag_s: float = 0.0  # longest time for which the agent itself did not run meanwhile
+    time_factor: int = 1  # the order's
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,29 +46,31 @@ class LinkProbe:
 
     async def run(self, order: ProbeOrder) -> ProbeResult:
         """Measure the links to the order's peers, and how promptly this agent ran meanwhile."""
-        lag_s, until_s = 0.0, time.monotonic() + _SETTLE_S + PROBE_S  # while others measure
+        factor = order.time_factor
+        lag_s = 0.0
+        until_s = time.monotonic() + factor * (_SETTLE_S + PROBE_S)  # while others measure
         async with asyncio.TaskGroup() as group:
-            tasks = {node: group.create_task(self._measure(at)) for node, at in order.peers}
+            tasks = {node: group.create_task(self._measure(at, factor)) for node, at in order.peers}
             while time.monotonic() < until_s or not all(task.done() for task in tasks.values()):
                 before_s = time.monotonic()
                 await asyncio.sleep(_LAG_TICK_S)
                 lag_s = max(lag_s, time.monotonic() - before_s - _LAG_TICK_S)
         delays = ((node, task.result()) for node, task in tasks.items())
         found = tuple((node, delay) for node, delay in delays if delay is not None)
-        return ProbeResult(self._node, order.epoch, order.round, found, lag_s)
+        return ProbeResult(self._node, order.epoch, order.round, found, lag_s, factor)
 
-    async def _measure(self, address: str) -> float | None:
+    async def _measure(self, address: str, factor: int) -> float | None:
         """Seconds for ``PROBE_BYTES``; None if the peer refuses, which says nothing of the link."""
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with asyncio.timeout(factor * _CONNECT_S):
                 channel = await connect(address, self._identity, self._secret)
         except TimeoutError:
             return CUT
         except FtrainError as error:
             return CUT if getattr(error.__context__, "errno", None) in _NO_ROUTE else None
         try:
-            await asyncio.sleep(_SETTLE_S)
-            return await _transfer(channel)
+            await asyncio.sleep(factor * _SETTLE_S)
+            return await _transfer(channel, factor * PROBE_S)
         except FtrainError:
             return None
         finally:
@@ -81,11 +83,11 @@ class LinkProbe:
         raise RemoteProtocolError(f"{channel.peer} sent something other than a probe")
 
 
-async def _transfer(channel: Channel) -> float:
+async def _transfer(channel: Channel, timeout_s: float) -> float:
     """The time of the quicker of two transfers."""
     best_s, began_s, acknowledged = float("inf"), time.monotonic(), 0
     try:
-        async with asyncio.timeout(PROBE_S):
+        async with asyncio.timeout(timeout_s):
             for _ in range(2):
                 began_s, acknowledged = time.monotonic(), 0
                 for chunk in _CHUNKS:

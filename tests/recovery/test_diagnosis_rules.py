@@ -39,6 +39,7 @@ class Job:
         self.now_s, self.step, self.epoch = 1000.0, 0, 1
         self.verdicts, self.losses, self.probes = [], [], 0
         self.orders = []  # the steps at which all ranks were told to time their steps
+        self.lag_s = 0.0  # of every agent in a probe
         self.delays, self.silent, self.hangs = {}, set(), EarlierHangs()
 
     def report(self, rank, **fields):
@@ -60,7 +61,14 @@ class Job:
                 self.probes += 1
                 node, order = output.node, output.message
                 found = tuple((p, self.delays.get((node, p), 0.004)) for p, _ in order.peers)
-                self.take(ProbeResult(node, order.epoch, order.round, found))
+                self.answer(
+                    ProbeResult(
+                        node, order.epoch, order.round, found, self.lag_s, order.time_factor
+                    )
+                )
+
+    def answer(self, result):
+        self.take(result)
 
     def train(self, steps, compute=None, loading=None, transfer_s=0.005, jitter=0.03, **more):
         """Bulk-synchronous steps; ``compute`` and ``loading`` give some ranks other times."""
@@ -345,6 +353,25 @@ def test_an_agent_that_was_silent_or_did_not_run_measures_nothing():
     assert locate(delay_matrix(results)).links == ((0, 1),)
 
 
+def test_a_delay_that_a_busy_agent_has_extrapolated_blames_no_node():
+    """Recorded on a busy host.  Only the link from node 2 to node 1 was slow."""
+    results = [
+        ProbeResult(0, 1, 1, ((1, 0.196), (2, 9.136)), lag_s=0.293),
+        ProbeResult(1, 1, 1, ((0, 0.538), (2, CUT)), lag_s=0.178),
+        ProbeResult(2, 1, 1, ((0, 0.712), (1, 3.413)), lag_s=0.371),
+    ]
+    assert locate(delay_matrix(results)) is None
+
+
+@pytest.mark.parametrize("lag_s", [0.15, 0.37])
+def test_busy_agents_get_more_time_to_locate_a_slow_link(lag_s):
+    job = Job(ranks=3)
+    job.train(30)
+    job.delays, job.lag_s = {(2, 1): 3.4}, lag_s
+    job.train(10, transfer_s=0.1)
+    assert job.only().links == ((2, 1),)
+
+
 def test_a_slow_link_is_not_hidden_by_its_delayed_acknowledgements():
     matrix = {(0, 1): 0.01, (1, 0): 0.02, (1, 2): 6.5, (2, 1): 2.1}
     assert locate(matrix).links == ((1, 2), (2, 1))
@@ -467,6 +494,33 @@ def test_a_probe_tells_a_cut_link_from_a_slow_one(delay, syndrome):
     found = job.only()
     assert (found.syndrome, found.links, found.nodes) == (syndrome, ((2, 1),), (1, 2))
     assert bool(found.failures) == (delay == CUT)
+
+
+class BusyJob(Job):
+    """Its probes take time."""
+
+    def __init__(self, lag_s, **settings):
+        super().__init__(**settings)
+        self.lag_s, self.answers = lag_s, []
+
+    def answer(self, result):
+        self.answers.append((self.now_s + 0.6 * result.time_factor, result))
+
+    def report(self, rank, **fields):
+        while self.answers and self.answers[0][0] <= self.now_s:
+            self.take(self.answers.pop(0)[1])
+        super().report(rank, **fields)
+
+
+@pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.parametrize(("lag_s", "located"), [(0.15, True), (0.7, True), (1.0, False)])
+def test_a_restart_waits_a_limited_time_for_busy_agents_to_find_a_cut(ranks, lag_s, located):
+    job = BusyJob(lag_s, ranks=ranks, hang_s=2)
+    job.train(10)
+    job.delays = {(0, 1): CUT}
+    job.stall(12.0, *waiting(*range(ranks), world=ranks))
+    assert job.only().failures
+    assert job.only().links == ((0, 1),) * located
 
 
 def test_ranks_that_were_restarted_behind_a_cut_link_wait_for_it():

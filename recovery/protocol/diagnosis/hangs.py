@@ -62,6 +62,7 @@ class HangRules:
     world_size: int = 0  # `node_of` lacks the ranks of nodes that have never reported
     ended_waits: EndedWaits = field(default_factory=EndedWaits)
     step_s: float = 0.0  # median
+    probes_longer: bool = False  # a busy host has spoiled a probe, which is repeated with more time
     _retries: Retries = field(init=False)
 
     def __post_init__(self) -> None:
@@ -320,7 +321,7 @@ class HangRules:
                 continue
             if wait.presumed and self._another_may_proceed(wait.members):
                 continue
-            if not self.probed and waited_s < 2 * self.timeout_s:
+            if not self.probed and (self.probes_longer or waited_s < 2 * self.timeout_s):
                 continue
             what = f"{wait.name} has not completed for {waited_s:.1f} s ({timeout.setting})"
             fault = self.link_fault

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from ftrain.comms.protocol.diagnosis_messages import CUT, PROBE_BYTES, PROBE_S, ProbeResult
@@ -32,10 +32,29 @@ def delay_matrix(results: Iterable[ProbeResult]) -> dict[Link, float]:
     matrix = {}
     for node, result in sorted(by_node.items()):
         for peer, delay in (cell for cell in result.delays if cell[0] in by_node):
-            seconds = PROBE_S if delay == CUT else delay
+            # A longer delay is extrapolated, and the lag must be compared with the time measured.
+            seconds = _limit_s(result) if _timed_out(result, delay) else delay
             if seconds < _SLOW_S or seconds >= _TIMES_LAG * max(result.lag_s, by_node[peer].lag_s):
                 matrix[node, peer] = delay
     return matrix
+
+
+def needs_more_time(results: Collection[ProbeResult], matrix: dict[Link, float]) -> bool:
+    """Whether ``matrix`` lacks a transfer that timed out, because a busy host may explain that."""
+    answered = {result.node for result in results}
+    return any(
+        _timed_out(result, delay) and peer in answered and (result.node, peer) not in matrix
+        for result in results
+        for peer, delay in result.delays
+    )
+
+
+def _limit_s(result: ProbeResult) -> float:
+    return result.time_factor * PROBE_S
+
+
+def _timed_out(result: ProbeResult, delay: float) -> bool:
+    return delay == CUT or delay > _limit_s(result)
 
 
 @dataclass(frozen=True, slots=True)

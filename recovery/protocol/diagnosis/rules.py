@@ -30,6 +30,7 @@ from ftrain.recovery.protocol.diagnosis.links import (
     LinkFault,
     delay_matrix,
     locate,
+    needs_more_time,
     probe_peers,
 )
 from ftrain.recovery.protocol.diagnosis.stragglers import StragglerRules
@@ -42,6 +43,7 @@ _OPEN_STEPS_MAX = 1024
 _WEIGHT_MAX = 64
 _SPAN_MAX = 128  # steps from one sampled step to the next
 _PROBE_S_MAX = 3.0  # for all agents to answer
+_TIME_FACTOR_MAX = 8  # of a probe that busy agents have to repeat
 _PROBE_AT_SHARE = 0.3  # of the hang timeout, so that the result is there in time
 _QUICK_PROBES = 4  # in a row that find nothing; the pause then doubles
 _PROBE_PAUSE_S = (2.0, 300.0)
@@ -189,7 +191,7 @@ class _Generation:
             stalled = self._in_transit_s > _PROBE_AT_SHARE * rules.timeout_s and not rules.probed
             if not self.over and (stalled or self._transfers.wants_probe):
                 yield from self._probe(now_s, urgent=stalled)
-            due = now_s - self._set_up_probed_s >= _SET_UP_PROBE_S
+            due = now_s - self._set_up_probed_s >= _SET_UP_PROBE_S or self._probes.time_factor > 1
             if not self.over and self._suspects_link and due and len(quiet) == self._world_size:
                 self._set_up_probed_s = now_s
                 yield from self._probe(now_s, urgent=True)
@@ -318,6 +320,7 @@ class _Generation:
             self._world_size,
             self._ended_waits,
             step_s,
+            self._probes.time_factor > 1,
         )
 
     def _quiet_ranks(self, now_s: float) -> list[QuietRank]:
@@ -351,7 +354,7 @@ class _Generation:
         number, nodes = self._probes.begin(now_s), list(addresses)
         for node in nodes:
             peers = tuple((peer, addresses[peer]) for peer in probe_peers(nodes, node))
-            yield Send(node, ProbeOrder(self.epoch, number, peers))
+            yield Send(node, ProbeOrder(self.epoch, number, peers, self._probes.time_factor))
 
 
 class _TimingOrders:
@@ -380,6 +383,7 @@ class _Probes:
     def __init__(self) -> None:
         self.fault: LinkFault | None = None  # by the newest probe that has finished
         self.finished_began_s = -math.inf
+        self.time_factor = 1  # of the current or next probe
         self._round = 0
         self._began_s: float | None = None
         self._results: dict[int, ProbeResult] = {}
@@ -393,6 +397,8 @@ class _Probes:
         pause_s = min(_PROBE_PAUSE_S[0] * 2 ** min(doublings, 10), _PROBE_PAUSE_S[1])
         if now_s - self._finished_s > 2 * pause_s + _PROBE_S_MAX:
             self._in_vain = 0  # a new suspicion
+            self.time_factor = 1
+        urgent = urgent or self.time_factor > 1
         return urgent or doublings < 0 or now_s - self._finished_s >= pause_s
 
     def begin(self, now_s: float) -> int:
@@ -409,10 +415,16 @@ class _Probes:
 
     def finish(self, now_s: float, nodes: int) -> dict[Link, float] | None:
         began_s = self._began_s
-        if began_s is None or (len(self._results) < nodes and now_s - began_s < _PROBE_S_MAX):
+        timeout_s = self.time_factor * _PROBE_S_MAX
+        if began_s is None or (len(self._results) < nodes and now_s - began_s < timeout_s):
             return None
         delays = delay_matrix(self._results.values())
         self.fault, self._began_s, self._finished_s = locate(delays), None, now_s
+        spoiled = self.fault is None and needs_more_time(self._results.values(), delays)
+        if spoiled and self.time_factor < _TIME_FACTOR_MAX:
+            self.time_factor *= 2
+            return None
+        self.time_factor = 1
         self._in_vain = 0 if self.fault is not None else self._in_vain + 1
         if self.fault is not None or len({sender for sender, _ in delays}) == nodes:
             self.finished_began_s = began_s  # else an agent was not running, and it is repeated

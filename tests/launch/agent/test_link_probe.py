@@ -2,11 +2,14 @@
 
 import asyncio
 import gc
+import socket
+import time
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
-from ftrain.comms.protocol.diagnosis_messages import ProbeOrder
+from ftrain.comms.protocol.diagnosis_messages import CUT, PROBE_S, ProbeOrder
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent.link_probe import LinkProbe
 
@@ -34,3 +37,16 @@ def test_a_probe_that_the_end_of_the_ranks_cancels_leaves_no_error(after_s):
     asyncio.run(probe_and_cancel())
     gc.collect()
     assert errors == []
+
+
+@pytest.mark.parametrize("factor", [1, 2])
+def test_a_silent_peer_gets_the_time_that_the_order_gives(factor):
+    async def probe(address):
+        with closing(LinkProbe(JOB, 0)) as own:
+            return await own.run(ProbeOrder(1, 1, ((1, address),), factor))
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        began_s = time.monotonic()
+        result = asyncio.run(probe(f"127.0.0.1:{silent.getsockname()[1]}"))
+    assert time.monotonic() - began_s > factor * PROBE_S
+    assert (result.delays, result.time_factor) == (((1, CUT),), factor)
