@@ -545,6 +545,50 @@ def test_a_set_up_that_waits_for_a_cut_link_is_not_blamed_on_a_rank(still_cut):
     assert not job.only().failures
 
 
+def wait_in_the_set_up(job, seconds):
+    """The next generation, in which no rank is idle, so that none can be blamed."""
+    job.epoch += 1
+    job.verdicts = []
+    for second in range(4, seconds):
+        job.now_s += 1
+        for rank in range(job.ranks):
+            job.report(rank, quiet=(QuietRank(rank=rank, waiting_s=second),))
+
+
+def test_a_cut_link_that_was_taken_for_a_hang_ends_the_next_start_at_once():
+    """A verdict with failures and links has a spare replace one end."""
+    job = Job(ranks=2)
+    job.stall(3.0, *waiting(0, 1, world=2))
+    assert (job.only().syndrome, job.only().links) == (TRANSIT, ())
+    job.delays = {(0, 1): CUT}
+    wait_in_the_set_up(job, 7)
+    assert (job.only().syndrome, job.only().links) == (TRANSIT, ((0, 1),))
+    assert job.only().failures
+    wait_in_the_set_up(job, 60)  # there was no spare
+    assert not job.only().failures
+
+
+def test_a_set_up_behind_a_known_cut_is_restarted_at_the_announced_time():
+    job = Job(ranks=2, user_stall_s=50)
+    job.delays = {(0, 1): CUT}
+    job.stall(3.0, *waiting(0, 1, world=2))
+    wait_in_the_set_up(job, 50)
+    assert "a restart follows at 50 s" in job.only().text
+    for _ in range(2):
+        wait_in_the_set_up(job, 52)
+        assert [(one.links, bool(one.failures)) for one in job.verdicts] == [
+            (((0, 1),), False),
+            (((0, 1),), True),
+        ]
+
+
+def test_a_set_up_after_a_hang_may_wait_while_its_links_work():
+    job = Job(ranks=2, user_stall_s=50)
+    job.stall(3.0, *waiting(0, 1, world=2))
+    wait_in_the_set_up(job, 60)
+    assert job.verdicts == []
+
+
 def test_a_hung_loader_is_reported_and_restarted_once_for_each_step():
     job, states = Job(), [*waiting(0, 1, 2), stalled(3, 6, loading=True, idle_s=1, step=5)]
     job.stall(3.0, *states)

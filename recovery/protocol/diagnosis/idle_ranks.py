@@ -2,7 +2,8 @@
 
 The rule needs every rank of the job to be idle, waiting or gone, because an idle rank may be
 polling for what a working rank writes.  Ranks that are all idle, or all waiting, are not
-restarted.  Any other wait that lasts as long is only mentioned.
+restarted.  Any other wait that lasts as long is only mentioned.  The exception is a cut link,
+which explains the wait of ranks that were restarted behind it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from ftrain.recovery.protocol.diagnosis.findings import (
     name_ranks,
     nodes_of,
 )
+from ftrain.recovery.protocol.diagnosis.links import LinkFault
 
 # Steps and restores have rules of their own, and in the other phases a rank waits for ftrain.
 _PLACES = {
@@ -117,6 +119,46 @@ class IdleRules:
             },
             failures=failures_of(FailureKind.STALL, suspects, text, self._node_of) * restart,
             stacks_of=(min(waiting), *suspects[:STACKS_MAX]),
+        )
+
+    def behind_cut_link(
+        self, ranks: Collection[QuietRank], fault: LinkFault, known: bool
+    ) -> Diagnosis | None:
+        """The verdict on restarted ranks that all stand still while a link is cut.
+
+        Unless the link was ``known`` at their restart, no spare has been tried, so they end now.
+        """
+        if len(ranks) < self._world_size or any(state.idle_allowed for state in ranks):
+            return None
+        config = self._config
+        alive = sorted((state for state in ranks if not state.exited), key=lambda state: state.rank)
+        waited_s = min((max(s.idle_s, s.waiting_s, s.blocked_s) for s in alive), default=0.0)
+        due_s = min(config.user_warn_s, config.user_stall_s) if known else 0.0
+        if not alive or waited_s < max(due_s, config.hang_s):
+            return None
+        restart = not known or waited_s >= config.user_stall_s
+        text = f"{fault.name} is cut: the restarted ranks wait for it"
+        if not restart:
+            text += f"; a restart follows at {config.user_stall_s:g} s"
+        if known:
+            text += " (detection.user_stall_s)"
+        suspects = tuple(sorted(r for r, node in self._node_of.items() if node in fault.nodes))
+        return Diagnosis(
+            syndrome=Syndrome.COMMUNICATION_HANG,
+            text=text,
+            location=fault.location,
+            ranks=suspects,
+            nodes=fault.nodes,
+            links=fault.links,
+            step=alive[0].step,
+            evidence={
+                "phase": alive[0].phase.name.lower(),
+                "waiting": [state.rank for state in alive],
+                "absent": [],
+                "waited_s": round(waited_s, 3),
+            },
+            failures=failures_of(FailureKind.STALL, suspects, text, self._node_of) * restart,
+            stacks_of=suspects[:STACKS_MAX],
         )
 
     def long_wait(self, ranks: Collection[QuietRank]) -> Iterator[LongWait]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ftrain.comms.protocol.diagnosis_messages import (
     KnownWaits,
@@ -16,13 +16,12 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TelemetryReport,
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
-from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.backend_timeouts import BackendTimeoutRules
 from ftrain.recovery.protocol.diagnosis.collective_counts import CollectiveCounts
 from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules
-from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome, TimeLost, failures_of
+from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
 from ftrain.recovery.protocol.diagnosis.idle_ranks import IdleRules, LongWait
 from ftrain.recovery.protocol.diagnosis.links import (
@@ -158,8 +157,8 @@ class _Generation:
         self._in_transit_s = 0.0  # how long the ranks have been stalled in a transfer
         self._probes = _Probes()
         self._orders = _TimingOrders()
-        # From a communication hang until ranks complete a step again.
-        self._suspects_link: bool = previous is not None and previous._suspects_link
+        # A communication hang, until ranks complete a step again.
+        self._open_hang: Diagnosis | None = previous._open_hang if previous else None
         self._set_up_probed_s = -math.inf
 
     def receive(self, now_s: float, message: TelemetryReport | ProbeResult) -> Iterator[Output]:
@@ -192,7 +191,7 @@ class _Generation:
             if not self.over and (stalled or self._transfers.wants_probe):
                 yield from self._probe(now_s, urgent=stalled)
             due = now_s - self._set_up_probed_s >= _SET_UP_PROBE_S or self._probes.time_factor > 1
-            if not self.over and self._suspects_link and due and len(quiet) == self._world_size:
+            if not self.over and self._open_hang and due and len(quiet) == self._world_size:
                 self._set_up_probed_s = now_s
                 yield from self._probe(now_s, urgent=True)
 
@@ -224,21 +223,13 @@ class _Generation:
 
     def _idle_ranks(self, quiet: list[QuietRank]) -> Diagnosis | None:
         """Ranks that were restarted behind a cut link are idle because of it."""
-        found, fault = self._idle.judge(quiet), self._probes.fault
-        if found is None or not self._suspects_link or fault is None or not fault.cut:
-            return found
-        text = f"{fault.name} is cut: the restarted ranks wait for it"
-        ranks = tuple(sorted(rank for rank, node in self.node_of.items() if node in fault.nodes))
-        return replace(
-            found,
-            syndrome=Syndrome.COMMUNICATION_HANG,
-            text=text,
-            location=fault.location,
-            ranks=ranks,
-            nodes=fault.nodes,
-            links=fault.links,
-            failures=found.failures and failures_of(FailureKind.STALL, ranks, text, self.node_of),
-        )
+        fault = self._probes.fault
+        if self._open_hang is None or fault is None or not fault.cut:
+            return self._idle.judge(quiet)
+        known = bool(self._open_hang.links)
+        if known and self._in_transit_s:
+            return None  # a collective of the first step has a timeout of its own
+        return self._idle.behind_cut_link(quiet, fault, known)
 
     def close(self) -> Iterator[TimeLost]:
         if not self.over:
@@ -281,7 +272,8 @@ class _Generation:
         if len(rows) == self._world_size:
             span = min(row.step - self._last_step, _SPAN_MAX) if self._last_step >= 0 else 1
             weight = min(span, _WEIGHT_MAX, max(one.stands_for or span for one in rows.values()))
-            self._last_step, self._suspects_link = row.step, False
+            self._last_step = row.step
+            self._open_hang = None
             self._open_steps = {s: rest for s, rest in self._open_steps.items() if s > row.step}
             complete = [rows[rank] for rank in sorted(rows)]
             yield from self._stragglers.step(complete, weight, span)
@@ -333,7 +325,7 @@ class _Generation:
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
         if found.failures:
-            self._suspects_link = found.syndrome is Syndrome.COMMUNICATION_HANG
+            self._open_hang = found if found.syndrome is Syndrome.COMMUNICATION_HANG else None
             yield self._counts.traced(found)
             yield from self.close()
         elif (found.ranks, found.step) not in self._reported_hangs:
