@@ -18,7 +18,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     ProbeResult,
 )
 from ftrain.comms.transport.addresses import format_address, listen_tcp
-from ftrain.comms.transport.channel import Channel, Identity, Server, connect
+from ftrain.comms.transport.channel import HANDSHAKE_S, Channel, Identity, Server, connect
 
 # PROBE_BYTES in all. The first chunks are small, so that a very slow link does not look cut.
 _CHUNKS = [ProbeData(bytes(PROBE_BYTES >> shift)) for shift in (8, 8, 7, 6, 5, *[4] * 15)]
@@ -61,12 +61,15 @@ class LinkProbe:
 
     async def _measure(self, address: str, factor: int) -> float | None:
         """Seconds for ``PROBE_BYTES``; None if the peer refuses, which says nothing of the link."""
+        began_s = time.monotonic()
         try:
             async with asyncio.timeout(factor * _CONNECT_S):
                 channel = await connect(address, self._identity, self._secret)
         except TimeoutError:
             return CUT
         except FtrainError as error:
+            if time.monotonic() - began_s >= HANDSHAKE_S:  # the peer has given up waiting first
+                return CUT
             return CUT if getattr(error.__context__, "errno", None) in _NO_ROUTE else None
         try:
             await asyncio.sleep(factor * _SETTLE_S)

@@ -513,7 +513,7 @@ class BusyJob(Job):
 
 
 @pytest.mark.parametrize("ranks", [2, 4])
-@pytest.mark.parametrize(("lag_s", "located"), [(0.15, True), (0.7, True), (1.0, False)])
+@pytest.mark.parametrize(("lag_s", "located"), [(0.15, True), (0.37, True), (0.5, False)])
 def test_a_restart_waits_a_limited_time_for_busy_agents_to_find_a_cut(ranks, lag_s, located):
     job = BusyJob(lag_s, ranks=ranks, hang_s=2)
     job.train(10)

@@ -53,6 +53,12 @@ def verdict(run_dir, syndrome, **wanted):
     return wait_for(found, 120)[0]
 
 
+def probes(run_dir):
+    """What the agents have measured, and how they lagged, for a failure's message."""
+    lines = read_events(run_dir / "telemetry.jsonl")
+    return "\n".join(str(line["message"]) for line in lines if line["kind"] == "probe")
+
+
 def require_same_verdicts_offline(launch, capsys):
     assert commands.main(["diagnose", str(launch.run_dir), "--json"]) == 0
     replayed = [one["text"] for one in json.loads(capsys.readouterr().out)]
@@ -171,8 +177,9 @@ def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
     cut = schedule("kind:cut_link,node:1,direction:both,at_step:14,peer:0")
     with job(tmp_path, 24, "--local-nodes=2", "--spares=1", HANG, cut, checks="exact") as launch:
         ends_undisturbed(launch, 24)
-    [found] = hangs(launch.run_dir)
-    assert (found["syndrome"], found["action"]) == ("communication_hang", "swap")
+    [found, *_] = verdicts = hangs(launch.run_dir)
+    actions = [(one["syndrome"], one["action"]) for one in verdicts]
+    assert actions == [("communication_hang", "swap")], probes(launch.run_dir)
     assert (found["nodes"], found["location"]) == ([0, 1], "link")
 
 
@@ -216,5 +223,5 @@ def test_a_link_that_the_kernel_throttles_is_located(hosts, tmp_path):
     ):
         subprocess.run(["tc", "-n", hosts[2].name, *command.split()], check=True)
     found = verdict(run_dir, "communication_slow")
-    assert [2, 1] in found["links"]
-    assert found["nodes"] == [1, 2]
+    assert [2, 1] in found["links"], probes(run_dir)
+    assert found["nodes"] == [1, 2], probes(run_dir)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from ftrain.comms.protocol.diagnosis_messages import CUT, PROBE_S, ProbeOrder
+from ftrain.comms.transport.channel import HANDSHAKE_S
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent.link_probe import LinkProbe
 
@@ -50,3 +51,18 @@ def test_a_silent_peer_gets_the_time_that_the_order_gives(factor):
         result = asyncio.run(probe(f"127.0.0.1:{silent.getsockname()[1]}"))
     assert time.monotonic() - began_s > factor * PROBE_S
     assert (result.delays, result.time_factor) == (((1, CUT),), factor)
+
+
+@pytest.mark.parametrize(("after_s", "delays"), [(0, ()), (HANDSHAKE_S, ((1, CUT),))])
+def test_a_peer_that_closes_is_cut_off_only_if_its_handshake_has_timed_out(after_s, delays):
+    async def close_later(reader, writer):
+        await asyncio.sleep(after_s)
+        writer.close()
+
+    async def probe():
+        async with await asyncio.start_server(close_later, "127.0.0.1", 0) as server:
+            address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            with closing(LinkProbe(JOB, 0)) as own:
+                return await own.run(ProbeOrder(1, 1, ((1, address),), 4))
+
+    assert asyncio.run(probe()).delays == delays
