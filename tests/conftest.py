@@ -93,6 +93,14 @@ def failed_features() -> Iterator[set[str]]:
     assert not failed, "see the warning in stderr"
 
 
+@pytest.fixture(autouse=True)
+def no_earlier_session() -> None:
+    """A process remembers that it has had a Session, which must not affect the next test."""
+    from ftrain.runtime.base.rank_process import mark_session
+
+    mark_session(False)
+
+
 @pytest.fixture
 def cold_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests of importing and starting: every process imports its modules itself."""
