@@ -46,6 +46,7 @@ def test_a_node_costs_no_more_in_a_larger_job(scale, layout, sizes):
         assert large[name] < 1.1 * small[name] * sizes[1] / sizes[0], name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["fsdp", "hsdp"])
 def test_the_planner_makes_linearly_many_calls_when_many_nodes_are_lost(scale, layout):
     calls = []

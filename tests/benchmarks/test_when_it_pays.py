@@ -63,6 +63,7 @@ def test_the_page_has_the_printed_results_and_inputs(printed):
         assert values * (4 // len(values)) == inputs[name.split("`")[1]], name
 
 
+@pytest.mark.slow
 def test_the_pages_statements_follow_from_the_model(script, printed):
     def gain(gpus, *, costly, **given):
         job = script.Figures(gpus, **given)
@@ -134,6 +135,7 @@ def test_a_lost_nodes_recomputation_agrees_with_a_simulation(model, mode, parity
     assert job.failure_s(True, 10, parity_every_s) == pytest.approx(fmean(ages_s), rel=0.015)
 
 
+@pytest.mark.slow
 def test_a_few_typical_failures_stand_for_many_random_ones(model, script):
     job = script.Figures(1024)
     end_s = 1000 * job.mtbf_s

@@ -516,6 +516,7 @@ def test_a_survivor_leaves_alone_what_was_copied_at_the_boundary(
             assert data == numbers.numpy().tobytes()
 
 
+@pytest.mark.slow
 def test_a_killed_capture_never_reads_as_a_version() -> None:
     """SIGKILL at many moments of a capture into shared memory: sealed and right, or not sealed."""
     state = tensors()

@@ -85,6 +85,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checked", [False, True], ids=["later", "right after the check"])
 @pytest.mark.parametrize("how", ["deleted", "moved", "taken over"])
 @pytest.mark.parametrize("change", CHANGES)

@@ -166,6 +166,7 @@ VALUES: list[Any] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: f"{type(value).__name__}")
 def test_values_come_back_bit_for_bit(value: object) -> None:
     assert same(decode_tree(encode_tree(value)), value)

@@ -144,6 +144,7 @@ except StateError:
 """
 
 
+@pytest.mark.slow
 def test_of_many_publishers_one_wins(store: DurableStore) -> None:
     store.begin_fence(3, "run", None)
     store.write_image(3, VersionId(3, 7), 0, make_image(make_identity(7, 0, 1)))
@@ -528,6 +529,7 @@ def test_what_came_after_a_lost_record_is_not_superseded(store: DurableStore) ->
     assert [version.step for version in store.versions()] == [30, 20, 10]
 
 
+@pytest.mark.slow
 def test_a_version_that_is_swept_while_it_is_looked_at_is_no_damage(store: DurableStore) -> None:
     """A run goes on while its versions are listed."""
     for step in range(1, 4):

@@ -241,6 +241,7 @@ def test_a_checkpoint_waits_for_the_marker_of_the_one_before(store, quota, monke
     assert steps(store) == [20, 30, 40]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_share", [0.5, 1e-12], ids=["copied", "streamed"])
 def test_a_session_without_a_launcher_saves_its_end(tmp_path, quota, snapshot_share):
     def train(total):

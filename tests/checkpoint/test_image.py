@@ -384,6 +384,7 @@ for step in range(1, 1_000_000):
 """
 
 
+@pytest.mark.slow
 def test_a_writer_killed_at_any_moment_leaves_nothing_wrong(tmp_path: Path) -> None:
     plan = make_plan((300_000, 700_000))
     path = tmp_path / "slot"

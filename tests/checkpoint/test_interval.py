@@ -51,6 +51,7 @@ def intervals(writes_s, *overrides, pauses=False):
     return [(interval := interval.after_write(config, s, pauses=pauses)).every_s for s in writes_s]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("writes_s", "pauses", "expected"),
     [

@@ -34,6 +34,8 @@ from ftrain.recovery.protocol.membership.flush import CheckpointCommit
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.membership.roster import places_of
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = ["detection.node_lease_s=600"]
 PARENTS = ((1, None), (2, VersionId(1, 30)), (3, VersionId(2, 40)))
 
@@ -152,7 +154,6 @@ def test_an_overdue_checkpoint_is_written_at_once_and_a_failed_attempt_is_delete
     assert [event["first_step"] for event in job.events("running")] == [0]
 
 
-@pytest.mark.slow
 def test_a_slow_write_stretches_the_default_interval_for_the_next_coordinator_too(job):
     async def story():
         await job.write(seconds=420.0)
@@ -170,7 +171,6 @@ def test_a_slow_write_stretches_the_default_interval_for_the_next_coordinator_to
     assert [event["data"]["every_s"] for event in job.events("checkpoint_interval")] == [1680]
 
 
-@pytest.mark.slow
 def test_fences_uploads_requested_saves_and_the_total_outlive_a_coordinator(job):
     async def story():
         await until(lambda: job.events("copied") and job.events("running"))

@@ -17,6 +17,7 @@ def alarm_after(scales, hysteresis=1):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [2.0**16, 2.0**32, 2.0**127])
 @pytest.mark.parametrize("backoff", [0.125, 0.5, 0.95])
 @pytest.mark.parametrize("hysteresis", [1, 2, 50])

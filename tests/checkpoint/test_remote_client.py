@@ -83,6 +83,7 @@ async def send(client: StoreClient, store: DurableStore, step: int) -> StoreDone
     return expect(StoreDone, await client.ask(publish, S))
 
 
+@pytest.mark.slow
 def test_a_version_goes_there_and_back(uri: str, local: DurableStore, tmp_path: Path) -> None:
     for step in (7, 8):
         save(local, 3, step)

@@ -21,6 +21,8 @@ from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import VersionId
 
+pytestmark = pytest.mark.slow
+
 QUICK = Limits(connect_timeout_s=5, request_timeout_s=10, attempts=3, pause_s=0.05, pause_s_max=0.1)
 
 
@@ -162,7 +164,6 @@ def test_what_can_not_be_opened_is_an_error_in_its_place(case: Case) -> None:
     assert str(damage).startswith(f"{case.store.name}/1/5/rank3.seg: chunk 0")
 
 
-@pytest.mark.slow
 def test_pins_stay_until_they_are_taken_away(case: Case) -> None:
     for step in (5, 6):
         case.save(1, step)
@@ -177,7 +178,6 @@ def test_pins_stay_until_they_are_taken_away(case: Case) -> None:
     case.store.pin(case.store.find(6).key, pinned=False)
 
 
-@pytest.mark.slow
 def test_a_removed_version_is_gone_its_manifest_first(case: Case) -> None:
     for step in (5, 6):
         case.save(1, step, world_size=4)

@@ -105,6 +105,7 @@ assert not hasattr(ftrain.runtime, "never_existed")
 """
 
 
+@pytest.mark.slow
 def test_a_moved_module_is_one_object_under_both_paths(tmp_path):
     (tmp_path / "job.py").write_text(OLD_PATHS)
     with imported():
@@ -133,6 +134,7 @@ def test_documented_calls_take_the_released_arguments(released):
         assert all(p in old or p.endswith("=") or p[0] == "*" for p in new), name
 
 
+@pytest.mark.slow
 def test_the_next_release_pins_the_api_page_and_no_internal_name():
     pins = json.loads(json.dumps(surface.describe()))
     exported = {f"{m}:{name}" for m, names in pins["exports"].items() for name in names.split()}
@@ -175,6 +177,7 @@ def test_flags(command):
     assert released <= set(surface.flags(command))
 
 
+@pytest.mark.slow
 @each_release("config")
 def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
@@ -192,6 +195,7 @@ def test_config_keys_keep_their_defaults_and_can_be_set(released):
         assert {key: today[key] for key in released} == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", in_any_release("choices"))
 def test_config_group_choices_set_the_released_values(choice):
     today = surface.chosen(choice)

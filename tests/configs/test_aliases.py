@@ -37,6 +37,7 @@ def as_yaml(values):
     return f"{group}:\n" + "".join(f"  {k.partition('.')[2]}: {v}\n" for k, v in values.items())
 
 
+@pytest.mark.slow
 @each_key
 def test_either_name_works_in_every_source(new, old, text, value, other, file):
     config = resolve([f"{new}={text}"])

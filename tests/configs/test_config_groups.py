@@ -38,6 +38,7 @@ def test_every_group_fills_a_field() -> None:
     assert set(groups()) | {"seed"} == {field.name for field in dataclasses.fields(FtrainConfig)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "override", [f"{group}={choice}" for group, choices in groups().items() for choice in choices]
 )

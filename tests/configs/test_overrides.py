@@ -28,6 +28,7 @@ def test_values_of_every_type() -> None:
     assert config.seed == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["007", "true", "0:1,1:3", "a b", "x=y", "[a", "", '"', "ü\\", "'q'x", "null"]
 )
@@ -74,6 +75,7 @@ def test_schedule_and_single_fault_add_up() -> None:
     assert [fault.kind for fault in config.faults.schedule] == ["sigkill", "node", "smp"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "words"),
     [

@@ -36,6 +36,7 @@ def load(command="--config-dir conf"):
     return resolve(request.overrides, request.user_config)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides", ["", "site=big", "+experiment=long", "+experiment=long site=small seed=9", "~site"]
 )
@@ -230,6 +231,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "message"), MISTAKES, ids=[message for _, message in MISTAKES])
 def test_a_mistake_names_the_file_and_line(text, message):
     write("config.yaml", text)

@@ -67,6 +67,7 @@ def has_ended(pid: str) -> bool:
         return True
 
 
+@pytest.mark.slow
 def test_every_kind_of_leak_is_caught(tmp_path: Path) -> None:
     """Each leaking test errs by name; the clean and the exempt one do not; processes are killed."""
     check = (TESTS / "conftest.py").read_text()

@@ -195,6 +195,7 @@ def planted(tmp_path, cold_start):
     return run
 
 
+@pytest.mark.slow
 def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
     shown, records = planted()
     assert {name: (one["tier"], one["launches"]) for name, one in records.items()} == {
@@ -213,10 +214,12 @@ def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
     assert "this test launches a job" in shown
 
 
+@pytest.mark.slow
 def test_a_tier_runs_only_its_tests(planted):
     assert list(planted("--tier=extended")[1]) == ["job[3]", "fresh"]
 
 
+@pytest.mark.slow
 def test_an_area_runs_only_its_tests(planted):
     assert list(planted("--area=other")[1]) == ["of_another_area"]
 

@@ -43,6 +43,7 @@ def plan(held, config=ON, checkpoint=0):
     return BadVersions().choose(held, durable, config).plan
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stages", "replicas", "plus"),
     [(3, 1, False), (6, 1, False), (3, 2, False), (4, 1, True), (6, 1, True), (4, 2, True)],

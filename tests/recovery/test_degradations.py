@@ -21,6 +21,8 @@ from ftrain.recovery.injection.injector import Injector, replay_schedule
 from ftrain.recovery.injection.job_view import JobView, RankView
 from ftrain.recovery.injection.step_times import Disturbance, StepTimes
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def job(tmp_path):
@@ -62,7 +64,6 @@ def lasting(job, fault):
             loop.call_soon_threadsafe(task.cancel)
 
 
-@pytest.mark.slow
 def test_faults_in_turn_are_recorded_with_their_true_times_and_replayed(job, view):
     schedule = (
         FaultConfig(kind="slow_rank", at_step=20, rank=1, factor=3.0, duration_s=0.2),
@@ -84,7 +85,6 @@ def test_faults_in_turn_are_recorded_with_their_true_times_and_replayed(job, vie
     assert job.ends(1) == []
 
 
-@pytest.mark.slow
 def test_a_slowdown_returns_after_a_restart_and_stays_behind_when_the_rank_moves(job, view):
     (job.run_dir / "await-fault").touch()
     with lasting(job, FaultConfig(kind="slow_rank", at_step=5, rank=1, factor=5.0)) as begin:
@@ -104,7 +104,6 @@ def test_a_slowdown_returns_after_a_restart_and_stays_behind_when_the_rank_moves
     assert again.duration_s == (end["ended_ns"] - end["struck_ns"]) / 1e9
 
 
-@pytest.mark.slow
 def test_a_bad_node_fails_after_every_start_until_the_fault_ends(job, view):
     (job.run_dir / "await-fault").touch()
     with lasting(job, FaultConfig(kind="bad_node", at_step=5, node=1)):
@@ -127,7 +126,6 @@ def test_a_hung_loader_lets_other_threads_run_and_ends_with_its_process(job, vie
     wait_for(lambda: rank_on(view, 0).file.epoch == 2 and rank_on(view, 0).step > 8, 30)
 
 
-@pytest.mark.slow
 def test_terminating_ftrain_inject_undoes_the_fault(job, view):
     record = {"run_id": "r", "script": "train.py", "digest": "", "world_size": 2}
     (job.run_dir / "run.json").write_text(json.dumps(record))

@@ -206,6 +206,7 @@ def test_a_straggler_is_named_with_its_section_its_start_and_its_cost(seed):
     assert sum(lost.lost_s for lost in job.losses) == pytest.approx(100 * added_s, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_uneven_work_is_no_fault(seed):
     job = Job(ranks=2 + seed % 7, seed=seed)
@@ -247,6 +248,7 @@ def extra(seconds, section="compute_s"):
     return {section: lambda row: getattr(row, section) + seconds(row.rank, row.step)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_rank_that_is_slow_in_some_steps_is_named_by_what_it_costs(seed):
     job, every = Job(ranks=2 + seed % 5, seed=seed), (2, 3, 5, 20)[seed % 4]
@@ -275,6 +277,7 @@ def test_rank_0_is_named_for_frequent_delays_that_are_no_schedule():
         assert job.only().ranks == (0,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_pauses_that_are_shared_scheduled_or_cheap_are_no_fault(seed):
     chance = random.Random(seed)

@@ -102,6 +102,7 @@ def job_that_has_learned(kind, **settings):
     return job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", USUAL_S)
 def test_a_wait_that_has_ended_gets_twice_as_long_at_any_step_and_after_restarts(kind):
     job = job_that_has_learned(kind)
@@ -111,6 +112,7 @@ def test_a_wait_that_has_ended_gets_twice_as_long_at_any_step_and_after_restarts
     assert "extended because such a wait has ended after" in found.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", USUAL_S)
 def test_other_kinds_of_hang_keep_their_timeouts(kind):
     job = job_that_has_learned(kind)

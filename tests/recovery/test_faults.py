@@ -129,6 +129,7 @@ def test_collective_is_skipped_in_the_step_only(page: TelemetryPage) -> None:
     assert poll_fault(page, 1, Phase.STEP) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "code"),
     [

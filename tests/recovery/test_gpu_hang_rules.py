@@ -17,6 +17,8 @@ from ftrain.recovery.protocol.diagnosis.hangs import HangRules
 from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
 from ftrain.recovery.protocol.watchdog import RankSample, Watchdog
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(6)
 
 
@@ -293,7 +295,6 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-@pytest.mark.slow
 def test_a_broken_variant_is_caught(name, monkeypatch):
     monkeypatch.setattr(*BROKEN[name], raising=False)
     with pytest.raises(AssertionError):

@@ -149,6 +149,7 @@ def restarts(verdicts):
     return [bool(found.failures) for _, found in verdicts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("name", WAITS)
 def test_an_idle_rank_is_named_and_then_restarted(name, seed):

@@ -17,6 +17,7 @@ def flap(job, retry_s=30, **fields):
     return job.all_entered(group={"retry_s": retry_s}, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [False, True], ids=["another network", "the probes are cut too"])
 @pytest.mark.parametrize(
     ("retry_s", "restart_s", "setting"),

@@ -258,6 +258,7 @@ def draw_world(seed: int) -> World:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1500, pytest.param(6000, marks=pytest.mark.soak)])
 def test_the_plan_is_the_newest_state_unless_an_older_one_is_clearly_faster(seeds: int) -> None:
     levels: Counter[str] = Counter()

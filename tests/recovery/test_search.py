@@ -71,6 +71,7 @@ def statuses(search, status):
     return [{w.fault for w in one.cycle} for one in search.findings if one.status == status]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_noise_is_not_confirmed_and_does_not_hide_a_cascade(seed):
     healthy = explored(HEALTHY, noise=random.Random(seed))

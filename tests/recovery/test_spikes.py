@@ -83,6 +83,7 @@ def test_a_harder_source_that_is_mixed_in_later_becomes_normal():
     assert len(onsets) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_detector_that_is_restored_before_each_value_finds_the_same(seed):
     """That one sorts every window, and the other only a few."""

@@ -20,6 +20,7 @@ from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.recovery.protocol.watchdog import Verdict, Watchdog
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_scenario(scenario: Callable[[], None]) -> None:
     scenario()

@@ -56,6 +56,7 @@ show()
     assert run(tmp_path, body).stdout == run(tmp_path, PLAIN).stdout != ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("leave", "saved"), [("pass", 3), ("sys.exit()", 3), ("1 / 0", 0)])
 def test_close_saves_the_last_step_unless_the_script_failed(tmp_path, leave, saved):
     body = f"""
@@ -70,6 +71,7 @@ train(data[0])
     assert run(tmp_path, "print(make().step)").stdout == f"{saved}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calls", "message"),
     [
@@ -169,6 +171,7 @@ show()
     assert run(tmp_path, body).stdout == run(tmp_path, PLAIN).stdout != ""
 
 
+@pytest.mark.slow
 def test_updates_are_counted_as_the_script_counts_them(tmp_path):
     """Two optimizers, overflows, updates that span epochs, a stop inside one, a raised limit."""
     setup = """

@@ -96,6 +96,7 @@ def simulate(seeds):
     return seen
 
 
+@pytest.mark.slow
 def test_a_few_schedules():
     assert simulate(range(5))["late"]
 

@@ -8,6 +8,8 @@ from sim_checkers import Violation
 
 from ftrain.comms.protocol.messages import FailedUpdate, RankFailure, Skip
 
+pytestmark = pytest.mark.slow
+
 CASES = {
     "skipped by default": ({"batch": {6, 19}}, 0, (0, [6, 19], [])),
     "over a budget that was set": ({"batch": {3, 9}}, 1, (1, [3], [])),

@@ -13,6 +13,8 @@ from ftrain.recovery.protocol.membership.leadership import LeaderGuard
 from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.roster import Roster
 
+pytestmark = pytest.mark.slow
+
 
 def run(seeds, **variant):
     delivered = Counter()
@@ -130,7 +132,6 @@ class IgnoresTerms(NodeMember):
         super().receive(replace(message, term=0))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variant", "violation"),
     [

@@ -18,6 +18,8 @@ from ftrain.recovery.protocol.membership import step_down
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.rules.memory import MemoryRules
 
+pytestmark = pytest.mark.slow
+
 NOISE = ("delay", "replay", "coordinator_dies", "slow_disk", "smp_dies")
 
 

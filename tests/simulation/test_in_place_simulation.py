@@ -62,6 +62,7 @@ def run_seeds(seeds):
     return delivered
 
 
+@pytest.mark.slow
 def test_quick_seeds():
     delivered = run_seeds(range(6))
     assert all(delivered[what] for what in ("abort in place", "move in place", "fell back"))
@@ -74,6 +75,7 @@ def test_many_seeds():
     assert all(delivered[f"fault at {point}"] >= 10 for point in POINTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "new_ranks", "standbys"),
     [
@@ -121,6 +123,7 @@ def warm(*faults, saves_s=5.0, **options):
     return quiet(*faults, warm_saves_s=saves_s, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "new_ranks", "adopted"),
     [

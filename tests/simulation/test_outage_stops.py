@@ -31,6 +31,7 @@ def draw_outage(seed: int) -> Schedule:
     return Schedule(seed, options, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 500), marks=pytest.mark.soak)], ids=["few", "many"]
 )

@@ -16,6 +16,8 @@ from ftrain.recovery.protocol.membership.node import NodeMember, Phase
 from ftrain.recovery.protocol.membership.parking import InPlace, Parking
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 
+pytestmark = pytest.mark.slow
+
 BAD = Fault(60, "bad_state")
 POLICY = QuarantinePolicy(stop_ticks=40)
 
@@ -129,7 +131,6 @@ def runs_any_formation(self, wanted, pursue=NodeMember._pursue_parked):
         (NodeMember, "_pursue_parked", lambda self, wanted: None, quiet(BAD)),
     ],
 )
-@pytest.mark.slow
 def test_every_mutant_is_caught(monkeypatch, owner, method, mutant, schedule):
     monkeypatch.setattr(owner, method, mutant)
     with pytest.raises(Violation):

@@ -16,6 +16,8 @@ from ftrain.recovery.protocol.membership.pause import PauseClock
 from ftrain.recovery.protocol.membership.rules import pauses, resizing
 from ftrain.recovery.protocol.membership.rules.swaps import Swaps
 
+pytestmark = pytest.mark.slow
+
 
 def lost_steps(seed):
     try:

@@ -20,6 +20,8 @@ from ftrain.recovery.protocol.membership.replay import FailedStep
 from ftrain.recovery.protocol.membership.rules.replays import Replays
 from ftrain.recovery.protocol.plan import choose_restore
 
+pytestmark = pytest.mark.slow
+
 # The bad steps, skips_max, and the outcome: exit code, skipped steps, quarantined nodes.
 CASES = {
     "transient": ({"once": {6}}, 9, (0, [], [])),
@@ -165,7 +167,6 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-@pytest.mark.slow
 def test_every_mistake_is_caught(monkeypatch, name):
     case, *patch = MUTANTS[name]
     monkeypatch.setattr(*patch)

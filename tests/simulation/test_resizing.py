@@ -33,6 +33,7 @@ def run_seeds(seeds, machine=Elastic):
     return changes
 
 
+@pytest.mark.slow
 def test_a_few_seeds():
     assert min(run_seeds(range(8)).values()) >= 1
 
@@ -167,6 +168,7 @@ def test_below_the_minimum_the_state_is_saved_at_once_and_the_job_ends_later():
     assert cluster.disk.end_reason.endswith(f"step {saved.step} is saved")
 
 
+@pytest.mark.slow
 def test_a_full_disk_delays_shrinking_and_loses_nothing():
     full = (Fault(40, "disk_full", node, ticks=150) for node in (0, 2))
     cluster = story(*full, Fault(50, "node_dies", 1, ticks=FOREVER), ticks=300)

@@ -146,6 +146,7 @@ RARE = (
 )
 
 
+@pytest.mark.slow
 def test_a_half_started_group_goes_on_under_a_new_coordinator() -> None:
     rows = Rows()
     for schedule in RARE:
@@ -308,6 +309,7 @@ def test_a_failure_that_comes_back_ends_the_job() -> None:
     assert "3 failures in a row" in cluster.membership.hard.end_reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["", "now", "before_persist", "after_persist", "mid_send"])
 @pytest.mark.parametrize("nodes", [1, 2, 3])
 def test_what_a_job_that_is_given_up_had_in_memory_is_durable(nodes: int, point: str) -> None:
@@ -332,6 +334,7 @@ def test_an_end_that_no_disk_takes_is_no_success() -> None:
     assert "the end of the run, step 20, is not saved" in cluster.membership.hard.end_reason
 
 
+@pytest.mark.slow
 def test_shrinking_keeps_what_matters() -> None:
     faults = [Fault(20 + i, "rank_raises") for i in range(60)]
     faults += [Fault(5 * i, "clock_jump", ticks=1) for i in range(20)]

@@ -36,6 +36,7 @@ def slowed(schedule):
     return replace(schedule, options=replace(schedule.options, exit_ticks=exit_ticks))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drawn", [draw, draw_steering])
 @pytest.mark.parametrize("seeds", [12, pytest.param(500, marks=pytest.mark.soak)])
 def test_slow_exits_break_no_invariant(drawn, seeds):
@@ -59,6 +60,7 @@ def is_saved(cluster):
     return saved is not None and saved.step >= cluster.furthest - 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_the_last_save_does_not_wait_for_the_ranks_to_exit(ending):
     for seed in range(3):
@@ -81,6 +83,7 @@ def restart(seed, *faults):
     return Schedule(seed, options, (*faults, Fault(55, "rank_dies")))
 
 
+@pytest.mark.slow
 def test_a_node_that_releases_memory_keeps_its_ranks_and_a_stuck_one_does_not():
     for seed in range(3):
         slow = simulate(restart(seed))

@@ -20,6 +20,8 @@ from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
 
+pytestmark = pytest.mark.slow
+
 POLICY = QuarantinePolicy(failures_max=2, stop_ticks=30)
 KERNEL_SEEDS = (4, 11)  # in 11, the error comes back on two nodes at once
 KINDS = ("bad node", "bad rank", "bad script", "stuck", "unhealthy", "swap asked", "node drained")
@@ -196,7 +198,6 @@ KNOWN = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_every_mistake_is_caught(name):
     seeds = (KNOWN.get(name, 0), *range(1000))
@@ -205,7 +206,6 @@ def test_every_mistake_is_caught(name):
     )
 
 
-@pytest.mark.slow
 def test_mistakes_that_only_a_lasting_fault_shows(monkeypatch):
     never_stuck = with_quarantine(watch_stops=lambda *_: None)
     assert "no progress" in failure(lasting(0, "stuck"), never_stuck)
@@ -220,7 +220,6 @@ def test_mistakes_that_only_a_lasting_fault_shows(monkeypatch):
     assert "no progress" in failure(lasting(0, "bad_rank", max_restarts=6))  # it swaps for ever
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "mutant"),
     [("_weight", lambda symptom: 1), ("_symptom", lambda failure: failure.cause)],

@@ -10,6 +10,7 @@ from sim_schedule import draw_tree
 from sim_shrink import failure, shrink
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(4), pytest.param(range(4, 300), marks=pytest.mark.soak)], ids=str
 )

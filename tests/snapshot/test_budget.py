@@ -75,6 +75,7 @@ class Run:
         return lost_s / seconds, (self.meter.lost_s - before_s) / seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "job",
     [

@@ -184,6 +184,7 @@ def test_fresh_groups_never_lose_a_committed_version(fresh_seed: int) -> None:
     walk_all(range(fresh_seed, fresh_seed + 350))
 
 
+@pytest.mark.slow
 def test_random_groups_never_lose_a_committed_version() -> None:
     total = walk_all(range(350))
     print(dict(total))

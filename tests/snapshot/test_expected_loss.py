@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HOUR, DAY, WEEK = 3600.0, 86400.0, 7 * 86400.0
 END = 4 * WEEK
 # Seconds of a step, a snapshot and a parity round.

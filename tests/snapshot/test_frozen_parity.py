@@ -191,6 +191,7 @@ def alike(nodes, frozen_pages=400):
     return [[Shard(rank, node, 2, size) for rank in mine] for node, mine in enumerate(ranks)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "parity"), [(2, 1), (3, 1), (5, 2)])
 def test_traffic_does_not_grow_with_the_frozen_weights(small_blocks, nodes, parity):
     with group_of(alike(nodes), parity) as group:

@@ -223,6 +223,7 @@ def test_a_large_state_takes_two_slots_and_borrows_a_third_for_a_stop(tmp_path):
         assert rank.restored(5)[1] == state(1, 5, NBYTES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("states", "keeps_parity"), [(8, True), (4.5, False)])
 def test_a_spare_without_the_restored_snapshot_holds_up_no_new_one(tmp_path, states, keeps_parity):
     options = {"lean_if_short": True, "lean_above": 0.0, "budget_bytes": states * NBYTES}

@@ -16,6 +16,8 @@ from ftrain.comms.protocol.messages import Notice
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.snapshot.protocol.lag import ParityLag
 
+pytestmark = pytest.mark.slow
+
 NBYTES = 2_000_000
 
 
@@ -66,7 +68,6 @@ def test_a_node_that_runs_short_turns_lean_and_is_rebuilt(tmp_path, nodes, state
             assert rank.restored(6, epoch=1)[1] == state(1, 6, NBYTES)
 
 
-@pytest.mark.slow
 def test_lean_mode_outlives_the_manager_and_is_not_chosen_without_need(tmp_path):
     with Manager(tmp_path, slots=4, **budget(3)) as manager:
         manager.group()
@@ -87,7 +88,6 @@ def test_lean_mode_outlives_the_manager_and_is_not_chosen_without_need(tmp_path)
         assert len(slots_of(manager, 0)) == 2
 
 
-@pytest.mark.slow
 def test_nobody_waits_for_a_skipped_snapshot_and_the_last_one_waits_for_a_slot(tmp_path):
     with ParityNodes(tmp_path, 2, slots=2) as world, ThreadPoolExecutor(1) as pool:
         world.join()
@@ -111,7 +111,6 @@ def test_nobody_waits_for_a_skipped_snapshot_and_the_last_one_waits_for_a_slot(t
         assert last.result(60) is not None
 
 
-@pytest.mark.slow
 @pytest.mark.waits
 def test_parity_that_never_succeeds_does_not_stop_snapshots_for_good(tmp_path):
     with ParityNodes(tmp_path, 2, slots=2) as world:

@@ -37,6 +37,7 @@ def commit(managers: list[Manager], ranks: list[Rank], step: int) -> None:
         manager.newest_committed(VersionId(1, step))
 
 
+@pytest.mark.slow
 def test_commits_and_parity_rounds_pass_through_a_manager_that_restarts(tmp_path):
     with contextlib.ExitStack() as stack:
         parity = {"guards": tuple(HOLDER), "parity": 1}

@@ -42,6 +42,7 @@ async def reserve(sizes, share, *, together):
     return None if any(results) else counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("together", [False, True])
 def test_all_ranks_get_the_slots_of_one_plan(monkeypatch, together):
     outcomes = set()

@@ -64,6 +64,7 @@ def skip_without_mbind():
         pytest.skip("this kernel or sandbox has no mbind")
 
 
+@pytest.mark.slow
 def test_the_manager_puts_slots_and_blocks_on_the_ranks_node(monkeypatch, tmp_path):
     skip_without_mbind()
     topology(monkeypatch, tmp_path, ",".join(map(str, os.sched_getaffinity(0))), "100000")

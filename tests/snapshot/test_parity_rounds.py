@@ -13,6 +13,8 @@ from parity_group import ParityNodes
 from ftrain.comms.protocol.messages import Notice, VersionId
 from ftrain.snapshot.protocol.messages import PARITY
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("nodes", "parity", "lost"),
@@ -116,7 +118,6 @@ def flip(manager: Manager, rank: int, at: int) -> int:
 @pytest.mark.parametrize(
     ("rank", "at"), [(1, -5000), (1, 3000), (1, 4100), (PARITY, -100)], ids=str
 )
-@pytest.mark.slow
 def test_damage_is_found_and_mended_in_the_background(tmp_path: Path, rank: int, at: int) -> None:
     """In an image's data, header and index, and in parity; so that it may be needed afterwards."""
     with ParityNodes(tmp_path, 4, scrub_every_s=0.2) as world:

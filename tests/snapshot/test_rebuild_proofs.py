@@ -79,6 +79,7 @@ def as_reedsolo_decodes(
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "parity"), GROUPS)
 def test_every_loss_is_made_good_as_reedsolo_does(nodes: int, parity: int) -> None:
     draw = random.Random(100 * parity + nodes)

@@ -135,6 +135,7 @@ class World:
             self.schedule.mismatched(region, "mismatch")
 
 
+@pytest.mark.slow
 def test_a_rebuild_ends_exactly_or_says_why_it_cannot():
     faults = Counter()
     for seed in range(1300):

@@ -68,6 +68,7 @@ def group_of(nodes, parity):
         yield group
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "parity"), [(8, 1), (8, 2), (2, 1)])
 def test_no_link_carries_much_more_than_one_copy_and_no_survivor_hashes(nodes, parity, monkeypatch):
     hashed = []
@@ -110,6 +111,7 @@ def test_damage_beyond_the_parity_is_named_and_leaves_no_snapshot():
         assert not any(map(is_sealed, group.room.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("parity", "returns"), [(1, True), (2, False), (1, False)])
 def test_a_survivor_that_fails_in_the_middle_costs_what_was_under_way(parity, returns, monkeypatch):
     monkeypatch.setattr("ftrain.snapshot.protocol.rebuild.RANGE_BYTES_MIN", 1 << 15)
@@ -159,6 +161,7 @@ def rebuild_across_a_cut(group, writer, pair, after, monkeypatch):
     Reconstruction(order, VERSION, peers, [*group.nodes], 0, detours=True).fill(group.room, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 9], ids=["before", "in the middle"])
 @pytest.mark.parametrize("writer", [1, 3])
 def test_a_final_save_goes_around_a_cut_between_two_survivors(writer, after, monkeypatch):

@@ -212,6 +212,7 @@ def test_fetching_says_what_is_missing(pair: list[Manager]) -> None:
             fetch_images("127.0.0.1:1", v(1), identity(), secret)
 
 
+@pytest.mark.slow
 def test_reader_that_stops_reading_holds_up_nobody(pair: list[Manager]) -> None:
     manager = pair[0]
     form([manager])

@@ -47,6 +47,7 @@ def steps_held(manager: Manager, rank: int = 0) -> list[int]:
     return sorted(held.version.step for held in manager.inventory() if held.rank == rank)
 
 
+@pytest.mark.slow
 def test_captures_are_committed_and_restored(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group(ranks=2)
@@ -375,6 +376,7 @@ def test_finishing_ends_at_its_deadline(tmp_path: Path) -> None:
             assert time.monotonic() - began_s < 30
 
 
+@pytest.mark.slow
 def test_flush_writes_the_first_committed_version_beside_captures(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group(ranks=2)

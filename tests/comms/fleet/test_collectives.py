@@ -80,6 +80,7 @@ def begin_all(rings: list[Ring], works: Callable[[int], Work]) -> list[Handle]:
     return [ring.begin(works(rank)) for rank, ring in enumerate(rings)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2, pytest.param(3, marks=pytest.mark.soak), 5])
 @pytest.mark.parametrize(("links", "hosts"), LINKS_AND_HOSTS)
 def test_every_kind_gives_what_it_should(ranks: int, links: str, hosts: str) -> None:
@@ -134,6 +135,7 @@ def segment_of(count: int, ranks: int, number: int) -> tuple[int, int]:
     return start, start + size + (number < longer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connections", [1, 3])
 def test_chunks_that_no_socket_has_room_for(connections: int) -> None:
     """Everybody has half of one to send while half of another one comes."""
@@ -145,6 +147,7 @@ def test_chunks_that_no_socket_has_room_for(connections: int) -> None:
         one_kind(made, Kind.BROADCAST, how, 2_000_000, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", LINKS)
 def test_many_at_once_in_place(links: str) -> None:
     """More chunks than the ring has room for, in operations of all sizes."""
@@ -224,6 +227,7 @@ def test_what_can_not_be_reduced_is_refused() -> None:
         Arithmetic(Reduction.AVG, torch.int32)
 
 
+@pytest.mark.slow
 def test_what_is_begun_together_ends_together_whatever_holds_it_up() -> None:
     """Own chunks may be the last that an operation waits for: others took all starts there are."""
     settings = RingSettings(chunk_bytes=4096, starts=1)
@@ -268,6 +272,7 @@ def test_hundreds_of_operations_at_once(count) -> None:
         assert all(bool((tensor == 2).all()) for tensor in tensors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", LINKS)
 def test_who_is_done_may_leave(links: str) -> None:
     """Others may not know yet that everybody is done."""
@@ -288,6 +293,7 @@ def test_who_is_done_may_leave(links: str) -> None:
             list(pool.map(one, meetings))
 
 
+@pytest.mark.slow
 def test_memory_on_one_side_and_connections_on_the_other() -> None:
     how = Arithmetic(Reduction.SUM, torch.float32)
     settings = RingSettings(chunk_bytes=4096, connections=3)

@@ -43,6 +43,7 @@ def last_members(peer: Peer) -> list[int]:
     return peer.sums()[-1]["members"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("links", "where"), [("memory", "inplace"), ("tcp", "apart")])
 def test_the_rest_goes_on_when_one_is_killed(links: str, where: str) -> None:
     with fleet_of(range(4), 3_000_000, links, where) as (_, peers):

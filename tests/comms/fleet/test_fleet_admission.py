@@ -63,6 +63,7 @@ def test_a_joiner_that_came_first_does_not_get_the_first_launch_refused():
     assert orders == {0: Order.PREPARE, 1: Order.LEAVE}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [2, 3])
 @pytest.mark.parametrize("join_ticks", [JOIN_TICKS, 0])
 def test_a_joiner_waits_out_a_closed_link_without_restarts(members, join_ticks):

@@ -114,6 +114,7 @@ def test_what_is_urgent_overtakes(priority: int) -> None:
         wait(long)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", [True, False])
 def test_only_the_first_sum_in_place_takes_memory(shares: bool) -> None:
     tensors = brought(4 << 20, 2)

@@ -44,6 +44,7 @@ def fleets(
         coordinator.stop()
 
 
+@pytest.mark.slow
 def test_one_that_ends_in_a_sum_has_its_input_back_and_the_others_have_theirs_right() -> None:
     """It must not say that what it began and has no more is over."""
     for attempt in range(4):

@@ -316,6 +316,7 @@ def test_a_member_that_speaks_for_others_is_cut_off_and_harms_nobody(
         broken.fleet.close()
 
 
+@pytest.mark.slow
 def test_counts_that_nobody_can_come_to_are_refused(capfd: pytest.CaptureFixture[str]) -> None:
     """A member that claims, when a change comes, to be 100,000 operations ahead."""
     with (

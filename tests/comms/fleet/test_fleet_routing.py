@@ -137,6 +137,7 @@ SCENARIOS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("seeds", [3, pytest.param(100, marks=pytest.mark.soak)])
 def test_scenario(scenario, seeds):
@@ -173,6 +174,7 @@ def test_without_an_order_the_later_member_is_evicted(members):
     assert [action for _, action in verdicts(world)] == ["report"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "alone"), [(4, 0), (5, 2), (9, 0)])
 def test_a_member_that_reaches_nobody_is_the_only_one_evicted(members, alone):
     world = started(members, members)

@@ -56,6 +56,7 @@ def cost_of(scale: ModuleType, groups: int, what: str) -> Any:
     return scale.change(groups, what)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", SIZES)
 def test_nothing_is_said_while_nothing_changes(scale: ModuleType, groups: int) -> None:
     fleet = scale.IdealFleet(groups)
@@ -63,6 +64,7 @@ def test_nothing_is_said_while_nothing_changes(scale: ModuleType, groups: int) -
     assert fleet.coordinator.hard.view.numbers == tuple(range(groups))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", MESSAGES_MAX)
 def test_a_change_takes_messages_in_proportion_and_the_same_rounds(
     scale: ModuleType, what: str

@@ -268,6 +268,7 @@ CHECKS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_rules_are_kept(check: Callable[[type[Probing]], object]) -> None:
     check(Probing)
@@ -284,6 +285,7 @@ def test_schedules_are_not_polite() -> None:
     assert gone > 300
 
 
+@pytest.mark.slow
 def test_rounds_until_all_links_are_known() -> None:
     found = rounds(Probing)
     print(found)

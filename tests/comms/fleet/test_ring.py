@@ -90,6 +90,7 @@ def expected(kind: Kind, layout: Layout, root: int, rank: int) -> dict[ChunkId, 
     return order
 
 
+@pytest.mark.slow
 def test_every_rank_gets_the_same_whatever_moves_when() -> None:
     for seed in range(2000):
         rng = random.Random(seed)

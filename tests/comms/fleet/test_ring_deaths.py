@@ -38,6 +38,7 @@ def heard(process: Forked) -> object:
     return json.loads(process.stdout.readline())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", ["memory", "tcp"])
 def test_the_others_are_told_that_a_rank_is_gone(links: str) -> None:
     with ranks(3, 4_000_000, links) as started:

@@ -185,6 +185,7 @@ def crossings(order: tuple[int, ...], size: int) -> int:
     return sum(a // size != b // size for a, b in ring_pairs(order))
 
 
+@pytest.mark.slow
 def test_members_of_a_host_stand_together() -> None:
     """Where all ways between hosts are alike but for noise, the ring enters each host once."""
     for seed in range(20):
@@ -213,12 +214,14 @@ def test_search_comes_near_the_best_ring() -> None:
     assert max(gaps) <= 0.1
 
 
+@pytest.mark.slow
 def test_search_that_only_joins_chains_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ftrain.comms.fleet.protocol.traffic.ring_search._reach", lambda *_: False)
     with pytest.raises(AssertionError):
         test_search_comes_near_the_best_ring()
 
 
+@pytest.mark.slow
 def test_bounds_are_bounds() -> None:
     """A ring is a cover; and what all orders say is never above what is claimed."""
     for seed in range(60):

@@ -14,6 +14,7 @@ from ftrain.comms.job import JobSpec, write_job
 from ftrain.configs.schema import FtrainConfig
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("descriptors", [8, 10])  # for itself, and for its helpers
 @pytest.mark.usefixtures("cold_start")
 def test_without_descriptors(tmp_path: Path, descriptors: int) -> None:

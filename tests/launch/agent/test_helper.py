@@ -19,6 +19,7 @@ from ftrain.snapshot.protocol.messages import Flush
 pytestmark = pytest.mark.usefixtures("no_other_children")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("post_after_death", [False, True])
 def test_descriptors_are_kept_of_a_process_that_died_after_sending_them(
     post_after_death: bool,

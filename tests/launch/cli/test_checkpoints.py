@@ -294,6 +294,7 @@ def test_help_teaches_by_example(capsys: pytest.CaptureFixture[str]) -> None:
         assert example in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_looking_at_versions_needs_no_torch(run: Path) -> None:
     for command in ("list", "verify", "show"):
         subprocess.run(

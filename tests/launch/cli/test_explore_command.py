@@ -38,6 +38,7 @@ def test_a_trial_kills_a_rank_that_outlives_its_launch(tmp_path):
             rank.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [

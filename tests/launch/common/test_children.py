@@ -9,6 +9,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from ftrain.launch.common.children import children_of
 
 # A front in small: starts `python -m family`, whose grandchild outlives it, and says what it saw.
@@ -81,6 +83,7 @@ def test_children_of_sees_direct_children_that_live() -> None:
         assert child.pid not in children_of(os.getpid())
 
 
+@pytest.mark.slow
 def test_a_users_module_does_not_shadow_the_standard_library(tmp_path: Path) -> None:
     (tmp_path / "queue.py").write_text("raise SystemError('shadowed')\n")
     program = (

@@ -134,6 +134,7 @@ def assert_owns(shown, run, folder):
     start(run, folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "original", "copy"),
     [

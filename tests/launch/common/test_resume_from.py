@@ -131,6 +131,7 @@ def test_a_host_with_other_files(monkeypatch, first, change, cause):
         require_same_files(settings("*"), chosen, time.time_ns())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["", "--resume", "null", "'a' \"{path}\" 'b'", "x=${out}/{step},[y]"]
 )
@@ -141,6 +142,7 @@ def test_the_options_stay_text(text):
     assert resolve(to_overrides(config)) == configured("--config-name=saved.yaml") == config
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tokens", "cause"),
     [

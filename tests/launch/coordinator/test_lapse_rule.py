@@ -22,6 +22,8 @@ from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol import lapses
 from ftrain.recovery.protocol.membership.transitions import Phase
 
+pytestmark = pytest.mark.slow
+
 TIERS = [tier.value for tier in lapses.Tier]
 SEEDS = range(6)
 FULL = MemoryLevel.FULL

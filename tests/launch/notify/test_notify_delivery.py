@@ -165,6 +165,7 @@ def test_only_long_waits_and_other_launches_groups_are_reported():
     assert posted[3].text == "waited 3.0 min for {nodes}"
 
 
+@pytest.mark.slow
 def test_ftrain_notify_tries_each_receiver_and_no_message_shows_the_url(hook, capsys, monkeypatch):
     monkeypatch.setenv("FTRAIN_NOTIFY_URL", hook.url)
     assert main(["notify", "notify.url=<hidden>", "notify.command=true", "train.py"]) == 0

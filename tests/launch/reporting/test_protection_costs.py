@@ -205,6 +205,7 @@ def train_at_cost(job, seconds, share, step_share=0.001):
         job.costs.flush()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "share"), [(100, 0.5), (86400, 0.04), (86400, 0.02)])
 def test_a_cost_that_is_brief_or_near_the_budget_gets_no_warning(seconds, share):
     job = Job()
@@ -212,6 +213,7 @@ def test_a_cost_that_is_brief_or_near_the_budget_gets_no_warning(seconds, share)
     assert job.shown == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step_share", "advice"), [(0.001, "snapshot.every_steps above 12"), (0.2, "a larger batch")]
 )

@@ -91,6 +91,7 @@ def slices(path, thread):
     return found
 
 
+@pytest.mark.slow
 def test_a_released_run_is_exported_whole(tmp_path, capsys):
     [job] = export(RELEASED, tmp_path, capsys)["jobs"]
     assert (job["state"], job["steps"]) == ("stopped and saved", 21)
@@ -239,6 +240,7 @@ def test_any_logged_value_is_kept_and_damaged_lines_are_skipped(tmp_path, capsys
     assert (line["x"], not_finite["x"]) == ([0, 4, 5], [1])
 
 
+@pytest.mark.slow
 def test_a_long_run_keeps_its_spikes_in_few_points(tmp_path, monkeypatch):
     run = make_run(tmp_path / "run")
     for step in range(10_000):  # more than one chunk

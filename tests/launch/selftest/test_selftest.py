@@ -180,6 +180,7 @@ def test_ctrl_c_on_one_host_ends_both(tmp_path):
     assert os.path.isdir(progress.rpartition("logs are in ")[2].strip())
 
 
+@pytest.mark.slow
 def test_a_missing_host_is_named(tmp_path):
     options = ("--nnodes=2", "--node-rank=0", endpoint(), "launch.join_timeout_s=0.2", "--json")
     with started(tmp_path, *options) as process:
@@ -273,6 +274,7 @@ def test_sound_evidence_passes(selftest, tmp_path):
     assert not files(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "name", "words"),
     [

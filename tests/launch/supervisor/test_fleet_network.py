@@ -22,6 +22,7 @@ def fleet(*overrides):
     return resolve(list(overrides)).fleet
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "public"),
     [

@@ -19,6 +19,7 @@ def parsed(*words):
     return request, resolve(request.overrides, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "is_command"),
     [

@@ -13,6 +13,7 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.supervisor.options import EXAMPLES, parse_launch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "overrides", "argv"),
     [
@@ -136,6 +137,7 @@ def test_refused_in_one_sentence(line: str, words: list[str]) -> None:
         assert word in str(caught.value)
 
 
+@pytest.mark.slow
 def test_help_explains_by_examples_that_parse(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
         parse_launch(["--help"])

@@ -41,6 +41,7 @@ def meaning(*words):
     return [sorted(request.overrides), *(getattr(request, name) for name in fields)], request.notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", OPTIONS, ids=lambda action: action.dest)
 def test_every_option_and_variable_of_torchrun_has_an_effect_or_a_note(action, monkeypatch):
     value = VALUES.get(action.dest, "1")

@@ -72,6 +72,7 @@ def test_a_stop_during_a_drain_does_not_get_a_new_grace_period():
     assert ticks_until_it_gives_up(job) == 220 + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step_s", "ticks"), [(0.01, 400), (0.5, 1930)])
 def test_a_swap_waits_as_long_as_giving_up_would_cost(step_s, ticks):
     job = healthy(step_s=step_s)

@@ -69,6 +69,7 @@ def test_a_job_that_starts_with_no_checkpoint_names_them():
     assert "did not start with 30.pt, 20.pt, 10.pt" in job.effects[-1].reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("advance", [0, 10])
 def test_kills_in_saves_end_the_job_only_if_it_gets_no_further(seed, advance):

@@ -33,6 +33,7 @@ def saved(directory):
     return sorted(version.step for version in DurableStore(directory).survey().versions)
 
 
+@pytest.mark.slow
 def test_settings_take_effect_or_are_named(tmp_path):
     (tmp_path / "a.yml").write_text(SETTINGS + "detection: {hang_s: 1m}\nsnapshot: off")
     body = """

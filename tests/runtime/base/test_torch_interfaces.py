@@ -16,6 +16,8 @@ import ftrain
 from ftrain.runtime.base.collective_kernels import OPERATORS
 from ftrain.runtime.base.patching import catalog as private
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 # Of Python, NumPy, Hydra, transformers and Transformer Engine.
 # The adapters' frameworks have a version check.  They deal with other packages.

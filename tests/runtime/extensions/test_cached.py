@@ -98,6 +98,7 @@ EDITS = [
 ]
 
 
+@pytest.mark.slow
 def test_changed_arguments_code_and_values_run_again(run):
     first, _ = run(SCRIPT)
     for edit in EDITS:
@@ -125,6 +126,7 @@ result = prepare()
         assert [run(source), run(source)] == [(column, True), (column, False)]
 
 
+@pytest.mark.slow
 def test_changed_files_and_variables_run_again(run, tmp_path, monkeypatch):
     run(SCRIPT)
     changes = [
@@ -283,6 +285,7 @@ def io_bytes():
     return np.array(Path("/proc/thread-self/io").read_text().split()[1:4:2], int)
 
 
+@pytest.mark.slow
 def test_ranks_write_an_equal_result_once_and_read_it_once(monkeypatch):
     size, counts = 2**23, []
     build = ftrain.cached(lambda: torch.ones(size, dtype=torch.uint8))

@@ -69,6 +69,7 @@ def settings_in(text):
     return [list(resolve([one]).recovery.keep) for one in found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 4, 12, 150, 5000])
 @pytest.mark.parametrize("name", ["n", "a_long_name" * 3, "ü" * 400])
 def test_an_alarm_has_five_lines_and_a_whole_remedy(count, name):

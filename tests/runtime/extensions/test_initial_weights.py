@@ -121,6 +121,7 @@ NO_READS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", NO_READS)
 def test_weights_that_nothing_reads_are_initialized_only_if_no_restore_overwrites_them(files, case):
     def set_up():
@@ -205,6 +206,7 @@ READS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", READS)
 def test_a_weight_that_is_read_has_its_true_value(files, case):
     assert restart(files, lambda: (model := build(), READS[case](model))) > 0

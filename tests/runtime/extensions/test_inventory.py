@@ -20,6 +20,8 @@ from test_unsaved_values import (
     run,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["defaults", "quick_sessions", "run"]
 SAID = re.compile(r"NOT EXACT: (.*) on rank 0 differs|run may differ: (.*) on rank 0 may not be")
 
@@ -197,7 +199,6 @@ LOGGED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", LOGGED)
 def test_what_reaches_only_logs_gets_a_note_and_no_warning(run, case):
     source, names = LOGGED[case]
@@ -261,7 +262,6 @@ REACHES_TRAINING = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", REACHES_TRAINING)
 def test_a_meter_that_reaches_training_raises_the_alarm(run, case):
     source = METERS + CONTROLLER + REACHES_TRAINING[case]
@@ -294,7 +294,6 @@ Trainer().fit()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("line", "lost"), [("", ""), ("self.tokens = 0.0", "Trainer.tokens")])
 def test_restored_counters_that_advance_before_begin_step_are_not_named(run, line, lost):
     assert named(resumed(run, TRAINER.replace("# fit", line))) == set(lost.split())

@@ -13,6 +13,8 @@ from ftrain.runtime.state.values import objects, walker
 from ftrain.runtime.state.values.walker import Change, Walker
 from ftrain.runtime.state.values.work import Allowance
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["defaults", "quick_sessions", "run", "start"]
 CALLS_MAX = 1_500_000  # of Python functions, for one inventory
 NAMES = "globals().update((f'v{n}', %s) for n in range(%d))"
@@ -59,7 +61,6 @@ def calls_of(function):
     return count
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_the_calls_are_bounded_and_the_loops_own_values_are_still_read(start, graph):
     program = start(1)
@@ -117,19 +118,16 @@ HOARD = "graph = [[[n] for n in range(99)] for _ in range(99)]\n" + NAMES % ("[g
 COUNTS = "count += 1\nscale = 1 / count"
 
 
-@pytest.mark.slow
 def test_a_resumed_script_is_told_what_was_not_examined(run):
     shown = resumed(run, loop(HOARD, after="del STEPS"))
     assert "not fully checked: the inventory has no room for all of v1" in shown
     assert named(shown) == set()
 
 
-@pytest.mark.slow
 def test_a_lost_counter_is_found_behind_values_that_do_not_fit(run):
     assert named(resumed(run, loop(HOARD + "\ncount = 0", COUNTS))) == {"count"}
 
 
-@pytest.mark.slow
 def test_copies_of_a_large_model_fit(run):
     layers = "model.more = torch.nn.ModuleList(torch.nn.Linear(1, 1) for _ in range(2000))\n"
     copies = "teacher, reference = copy.deepcopy(model), copy.deepcopy(model)"
@@ -175,7 +173,6 @@ def test_an_installed_package_is_a_library_wherever_it_is(start):
     assert "beside" in taken.modules
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("target")
 @pytest.mark.parametrize(("step", "lost"), [("", set()), (COUNTS, {"count"})])
 def test_an_inventory_that_took_the_package_for_the_scripts_raises_no_false_alarm(

@@ -228,6 +228,7 @@ def test_each_change_after_the_first_inventory_is_seen(start):
         assert program.checked_entries() != before, statement
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values_max", [reach.VALUES_MAX, 100, 200])
 def test_the_entries_do_not_depend_on_earlier_inventories(start, monkeypatch, values_max):
     for module in (reach, inventory):
@@ -240,6 +241,7 @@ def test_the_entries_do_not_depend_on_earlier_inventories(start, monkeypatch, va
     assert program.pending().complete == (values_max > 200)
 
 
+@pytest.mark.slow
 def test_an_unchanged_object_gets_the_entries_of_a_new_path_to_it(start):
     program = start(40)
     program.change("DEFAULT30.inner = Config(); NAMES30['a'] = [Config(), *range(64)]")

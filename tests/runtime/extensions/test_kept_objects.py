@@ -62,6 +62,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
     [pytest.param(one, marks=() if one == "in a function" else pytest.mark.slow) for one in SHAPES],

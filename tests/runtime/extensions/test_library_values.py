@@ -13,6 +13,8 @@ from test_unsaved_values import HEAD, defaults, follow_advice, loop, quick_sessi
 
 from ftrain.runtime.extensions.checks.restart.reads import ReadWatch
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["defaults", "quick_sessions", "run"]
 PACKAGE = """
 import dataclasses, torch
@@ -272,7 +274,6 @@ def test_what_cannot_be_watched_counts_as_read():
     assert ReadWatch([(dict, "value")]).was_read((dict, "value"))
 
 
-@pytest.mark.slow
 def test_a_compiled_step_runs_under_the_watch_and_its_read_counts():
     norm, batch = torch.nn.BatchNorm1d(4).eval(), torch.ones(2, 4)
     expected = norm(batch)

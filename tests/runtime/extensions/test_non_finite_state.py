@@ -7,6 +7,8 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.recovery.injection.faults import FaultKind
 from ftrain.recovery.injection.numerical import PostedFault
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import math, torch, ftrain
 torch.manual_seed(0)
@@ -68,7 +70,6 @@ def test_an_unchecked_step_is_not_blamed_and_the_scripts_later_code_does_not_run
     assert "step 104 or an earlier one made the training state non-finite" in done.stderr
 
 
-@pytest.mark.slow
 def test_a_compiled_backward_pass_is_seen_too(tmp_path):
     line = "if step == 4: torch.compile(lambda x: (x * math.nan).backward(), backend='eager')(loss)"
     done, saved = run(tmp_path, f"{line}; loss = model.mask[0]")

@@ -10,6 +10,8 @@ import ftrain
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli import main
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):

@@ -77,6 +77,7 @@ class Script:
         return self
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize("how", ["plain", "dcp", "in place", "weights only", "after an empty step"])
 def test_a_resume_is_counted_and_not_stopped(kind, how):

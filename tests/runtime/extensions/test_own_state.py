@@ -36,6 +36,8 @@ from ftrain.runtime.session import forget_session
 from ftrain.runtime.state.data.dataset_summary import describe_sources
 from ftrain.runtime.state.overrides import module_overrides
 
+pytestmark = pytest.mark.slow
+
 OWN, OTHER, REFUSED = Verdict
 
 

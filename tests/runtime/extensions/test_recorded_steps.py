@@ -65,6 +65,7 @@ def job(tmp_path, monkeypatch):
     os.close(fd)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [1, 3])
 def test_ten_updates_are_recorded_after_the_start_and_after_each_saved_boundary(job, accumulate):
     one = job(60)

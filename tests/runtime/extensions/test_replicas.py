@@ -109,6 +109,7 @@ class Groups:
         return epoch, [s for group in before if group in self.positions for s in drawn[group]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffle", [True, False])
 @pytest.mark.parametrize("drop_last", [True, False])
 def test_every_sample_of_an_epoch_is_averaged_once_whoever_comes_and_goes(

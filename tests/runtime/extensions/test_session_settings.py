@@ -12,6 +12,8 @@ from ftrain.runtime.extensions.experiment import comparison
 from ftrain.runtime.session import forget_session
 from ftrain.runtime.state.resume_notes import NOTES, Severity
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import argparse, os, socket, time
 import torch, ftrain

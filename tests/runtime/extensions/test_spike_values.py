@@ -62,6 +62,7 @@ def train(steps, *, config=(), log=False, loss_at=-1, gradient_at=-1):
                 session.log(loss=loss)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("log", "series"), [(False, "loss given to backward"), (True, "loss")])
 def test_spikes_are_reported_and_the_window_is_restored(tmp_path, monkeypatch, capsys, log, series):
     monkeypatch.chdir(tmp_path)

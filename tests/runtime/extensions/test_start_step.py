@@ -131,6 +131,7 @@ print(session.updates, [(epoch, *one) for epoch in session.epochs(3) for one in 
     assert run(tmp_path, body).stdout == "5 [(2, 10, 2), (2, 11, 3)]\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "arguments", "warning"),
     [

@@ -286,6 +286,7 @@ CARRIED = {
 QUICK = ("locals", "epochs", "registered objects")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [pytest.param(one, marks=() if one in QUICK else pytest.mark.slow) for one in CARRIED]
 )
@@ -382,6 +383,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", HARMLESS)
 def test_harmless_values_draw_no_warning(run, case):
     assert run(HEAD + HARMLESS[case], steps=6)[1] == set()

@@ -14,6 +14,8 @@ from ftrain.runtime.state.data.dataset_summary import summarize
 from ftrain.runtime.state.data.dataset_watch import DatasetWatch, difference
 from ftrain.runtime.state.data.position import open_data
 
+pytestmark = pytest.mark.slow
+
 
 def train(folder, data, total, stage=0, **objects):
     """The samples of the steps up to ``total``."""
@@ -147,7 +149,6 @@ def test_other_samples_of_the_same_number_are_noticed(kind, tmp_path):
     assert "samples are other ones" in difference(first, summary(1, "other"))
 
 
-@pytest.mark.slow
 def test_the_saved_copy_of_a_shuffled_table_is_no_change(tmp_path, monkeypatch):
     """axolotl trains on the one at first, and on the other after a restart."""
     import datasets

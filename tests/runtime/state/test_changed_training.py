@@ -54,6 +54,7 @@ def unfreezing(net, optimizer, step):
     update(net, optimizer, step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_session", [False, True])
 def test_what_training_froze_or_unfroze_is_restored(session_of, capsys, after_session):
     plain = network()
@@ -89,6 +90,7 @@ def test_a_new_launch_may_freeze_other_layers(session_of):
     assert seen == [[True, False, True], [True, True, False], [True, True, True]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", [True, False])
 def test_the_code_before_an_epoch_runs_again(session_of, monkeypatch, recorded):
     seen = {}
@@ -203,6 +205,7 @@ def test_another_scheduler_starts_from_its_beginning(saved):
     assert not Run(None if saved == "none" else stable, image).message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
     [

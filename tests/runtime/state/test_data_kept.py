@@ -128,6 +128,7 @@ def check(make, in_place, restarts, opened=None, variable=False):
     assert list(restarted.weights) == list(owner.weights)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize(
     "make",
@@ -156,10 +157,12 @@ def test_a_sampler_behind_a_frameworks_iterator():
     check(lambda: as_sampler(Mixture()), False, range(1, STEPS), opened)
 
 
+@pytest.mark.slow
 def test_a_sampler_that_workers_prefetch_from():
     check(lambda: as_sampler(Mixture(), num_workers=1), False, [5, 9, 11, 20])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Stream, Scaled])
 def test_workers_get_the_value_of_the_epochs_start(kind):
     with pytest.warns(UserWarning, match="data.dataset.weights of this process"):

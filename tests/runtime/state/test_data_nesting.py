@@ -40,6 +40,7 @@ def prepare(worker):
     dataset.offset = lambda: 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"batch_size": None}, {"in_order": False}])
 def test_the_script_and_its_workers_see_their_own_objects(options):
     loader = DataLoader(Rows(), num_workers=1, worker_init_fn=prepare, **options)
@@ -175,6 +176,7 @@ RELEASED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sampler", "workers"), RELEASED)
 def test_an_epoch_that_the_release_began_ends_in_its_order(sampler, workers):
     order, batches = RELEASED[sampler, workers]

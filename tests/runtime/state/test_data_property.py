@@ -17,6 +17,7 @@ def in_its_tier(seed):
     return pytest.param(seed, marks=() if seed in QUICK else tier)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [in_its_tier(seed) for seed in range(16 * SOURCES)])
 def test_undisturbed_equals_plain_pytorch_and_killed_equals_undisturbed(tmp_path, seed):
     for name in ("data_job.py", "data_samples.py"):

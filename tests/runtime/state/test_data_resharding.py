@@ -168,6 +168,7 @@ def as_the_user_has_it(job: Job, world: int, batch: int) -> list[int]:
     return undisturbed.rest()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize("drop_uneven", [False, True])
 @pytest.mark.parametrize("drop_partial", [False, True])

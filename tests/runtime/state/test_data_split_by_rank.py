@@ -78,6 +78,7 @@ def announced(job):
     return [int(one[1]) for one in found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffle", [False, True])
 @pytest.mark.parametrize("split", SPLITS)
 def test_a_single_rank_uses_each_remaining_sample_once(split, shuffle):
@@ -87,6 +88,7 @@ def test_a_single_rank_uses_each_remaining_sample_once(split, shuffle):
     assert sorted(job.finish()) == ALL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("worlds", [(2, 1, 3), (1, 4, 2), (4, 3, 5, 2)])
 @pytest.mark.parametrize("shuffle", [False, True])
 @pytest.mark.parametrize("split", SPLITS)
@@ -299,6 +301,7 @@ def test_a_split_by_files_starts_again(data, world):
     assert "splits them by rank" in job.warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 2, 17])
 @pytest.mark.parametrize(
     "make",

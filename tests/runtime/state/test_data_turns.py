@@ -63,6 +63,7 @@ def epoch(fleet, number, rng):
         start += sum(batches)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("drop_last", "workers", "seeds"),
     [(True, 0, 8), (False, 0, 8), pytest.param(True, 1, 3, marks=pytest.mark.slow)],

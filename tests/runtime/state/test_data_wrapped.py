@@ -63,6 +63,7 @@ def train(batch):
     return (batch + torch.rand(()) / 4).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("done", [1, 3, 4, 5, 19, 20, 21, 37])
 @pytest.mark.parametrize("options", [{"shuffle": True}, {"kind": Cursor}])
 def test_a_resume_is_exact_and_loads_few_batches(done, options):

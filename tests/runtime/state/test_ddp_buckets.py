@@ -10,6 +10,8 @@ from forked_script import imported, python
 
 from ftrain.runtime.state import ddp
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import json, sys
 import torch, torch.distributed as dist
@@ -62,7 +64,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
 def test_four_ranks_resume_bit_exactly_with_the_kept_layout_and_not_without(
     tmp_path: Path,
 ) -> None:

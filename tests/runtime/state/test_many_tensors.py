@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import pytest
 import torch
 
 from ftrain.checkpoint.capture.copying import CopyProgram
@@ -54,6 +55,7 @@ def calls_for(tensors):
     return calls
 
 
+@pytest.mark.slow
 def test_ten_times_the_tensors_take_at_most_ten_times_the_calls():
     calls_for(1)  # imports and caches
     assert calls_for(300) <= 10 * calls_for(30)

@@ -164,6 +164,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_that_is_restored_three_times_equals_plain_pytorch(kind):
     image = image_of(state_of(build(*KINDS[kind])))

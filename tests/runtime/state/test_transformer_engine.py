@@ -104,6 +104,7 @@ class Job:
         return TrainingState(*held, {}, 0, world_size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layer", [te.Linear, Counting])
 def test_missing_consent_is_reported_once_after_the_first_step(monkeypatch, capsys, layer):
     monkeypatch.delenv(te.CONSENT)
@@ -118,6 +119,7 @@ def test_missing_consent_is_reported_once_after_the_first_step(monkeypatch, caps
     assert Job(layer=layer).protected(9, first=6) == Job(layer=layer).train(range(9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["current", "custom", "delayed"])
 def test_other_recipes_and_older_versions_need_no_consent(monkeypatch, capsys, recipe):
     monkeypatch.delenv(te.CONSENT)
@@ -128,6 +130,7 @@ def test_other_recipes_and_older_versions_need_no_consent(monkeypatch, capsys, r
     assert "fp8" not in capsys.readouterr().err.lower()
 
 
+@pytest.mark.slow
 def test_a_refused_restore_leaves_the_checkpoint(monkeypatch):
     Job().protected(4)
     monkeypatch.delenv(te.CONSENT)
@@ -161,6 +164,7 @@ def test_a_loader_that_refuses_all_tensors_is_reported_like_missing_consent(monk
     Job("current").protected(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"model": Overriding}, {"layer": Counting}])
 def test_a_loop_that_ends_without_an_update_saves_the_scales_of_its_last_one(options):
     job = Job(**options)

@@ -188,6 +188,7 @@ def random_value(rng, depth, changes):
     return value
 
 
+@pytest.mark.slow
 def test_a_random_change_of_a_random_value_is_never_the_same():
     for seed in range(300):
         rng, changes = random.Random(seed), []

@@ -234,6 +234,7 @@ class RegistersCursor(Job):
         return super().get_batch() + self.objects["cursor"].take()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [

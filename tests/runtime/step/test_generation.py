@@ -106,6 +106,7 @@ def assert_equals_plain_pytorch(job, losses):
     torch.testing.assert_close(job.state(), state, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_an_older_snapshot_is_restored_from_memory(tmp_path, monkeypatch):
     def context(number, plan):
         manager.group(number, base=plan.version)

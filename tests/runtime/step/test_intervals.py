@@ -87,6 +87,7 @@ def test_replicas_are_compared(cost_s, interval):
     assert compared == list(range(interval + 1, 1700, interval))
 
 
+@pytest.mark.slow
 def test_checkpoints_without_the_launcher(tmp_path):
     checkpoint = {"every_steps": 10, "keep_last": 9}
     config = {"launch": {"run_dir": str(tmp_path)}, "checkpoint": checkpoint}

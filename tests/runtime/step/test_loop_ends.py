@@ -12,6 +12,8 @@ from ftrain.runtime.state.exit_conditions import still_holds
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.step.backends import standalone
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import itertools, sys, torch, ftrain
 from tqdm import tqdm

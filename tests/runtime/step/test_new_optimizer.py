@@ -9,6 +9,8 @@ from torch.optim import SGD, AdamW, Optimizer
 import ftrain
 from ftrain.checkpoint.storage.durable import DurableStore
 
+pytestmark = pytest.mark.slow
+
 WARNING = "that is not registered"
 
 

@@ -14,6 +14,8 @@ from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.runtime.step.monitor import record_batches
 from ftrain.runtime.step.monitor.records import StepRecords
 
+pytestmark = pytest.mark.slow
+
 KILLED = """
 import os, signal, sys, time, torch
 from ftrain.runtime.step.monitor.records import StepRecords

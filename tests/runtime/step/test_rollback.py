@@ -75,6 +75,7 @@ for step, batch in session.steps():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "inside"),
     [
@@ -105,6 +106,7 @@ def test_a_variable_that_the_loop_changes_is_an_obstacle(launched, before, insid
     assert obstacles == ["" if inside == "pass" else changed] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["v = [[0]] * 40_000", "v = (n for n in range(9))"])
 def test_a_variable_that_cannot_be_compared_is_an_obstacle(launched, before):
     session, optimizer = launched(torch.nn.Linear(1, 1), range(4))
@@ -116,6 +118,7 @@ def test_a_variable_that_cannot_be_compared_is_an_obstacle(launched, before):
     assert obstacles == [why] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "inside", "named"),
     [

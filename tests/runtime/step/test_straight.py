@@ -173,6 +173,7 @@ class GoneFrom(LocalFile):
             raise ObjectStoreError("the store is gone")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("for_main", [True, False])
 def test_a_reader_that_fails_stops_the_others(tmp_path: Path, for_main: bool) -> None:
     tensors = [StateTensor.whole("w", torch.zeros(64 * CHUNK // 4), "0")]
