@@ -8,6 +8,7 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
 from locations import TESTS
 
 PLANTED = '''
