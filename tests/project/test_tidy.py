@@ -655,4 +655,5 @@ def test_import_root_links_to_the_folders() -> None:
 def test_test_modules_have_distinct_names() -> None:
     """Test folders are no packages, so pytest can't import two modules of one name."""
     names = Counter(path.name for path in MODULES)
-    assert [name for name, count in names.items() if count > 1] == []
+    repeated = [str(path) for path in MODULES if names[path.name] > 1]
+    assert not repeated, "rename one: tests import modules by their files' names"

@@ -58,14 +58,22 @@ def test_each_end_to_end_test_is_in_an_areas_folder():
     assert not misplaced, "move these files' launches to a folder in tests/end_to_end/"
 
 
+def test_the_contributors_page_describes_each_area():
+    table = (ROOT / "CONTRIBUTING.md").read_text().partition("| Area |")[2].partition("\n\n")[0]
+    first_column = " ".join(re.findall(r"^\|(.*?)\|", table, re.MULTILINE))
+    described = sorted(re.findall(r"`(\w+)`", first_column))
+    assert described == AREAS, "correct the folder's name, or describe the new area"
+
+
 def test_no_folder_has_more_than_60_files():
     sizes = Counter(path.parent for path in MODULES)
     assert not [folder for folder, size in sizes.items() if size > 60], "split them by role"
 
 
 def test_the_table_has_no_mistyped_name():
-    assert set(FEATURES) <= set(AREAS)
-    assert {key for area in FEATURES.values() for key in area} == {"quick", "slow", "gpu"}
+    assert set(FEATURES) <= set(AREAS), "a heading in tests/features.toml names no area's folder"
+    tiers = {key for area in FEATURES.values() for key in area}
+    assert tiers == {"quick", "slow", "gpu"}, "a heading in tests/features.toml names no tier"
     assert not [pattern for pattern in NEED_DEV_EXTRA if not any(TESTS.glob(pattern))]
     for tier, feature, test in TABLE:
         file, _, function = test.partition("[")[0].partition("::")

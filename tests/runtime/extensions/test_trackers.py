@@ -1,4 +1,4 @@
-"""W&B, MLflow, TensorBoard and Hydra show one run over all restarts, with each step once."""
+"""Which steps the trackers log again after a restart.  test_tracker_launches.py has the jobs."""
 
 import os
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""The interface for adapters, how they are found, and the conformance test."""
+"""The interface for adapters, and how they are found."""
 
 import subprocess
 import sys
