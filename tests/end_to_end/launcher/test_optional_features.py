@@ -15,7 +15,7 @@ from ftrain.runtime.base.patching.catalog import OPTIONAL
 
 JOB = SCRIPTS / "pytorch/features_job.py"
 PAGE = ROOT / "docs/reference/patches.md"
-IN_RANKS = OPTIONAL.keys() - {"warm_spares"}  # test_survivors.py has a spare whose warm-up fails
+IN_RANKS = OPTIONAL.keys() - {"warm_spares"}  # test_survivors.py has a refused warm-up
 pytestmark = pytest.mark.end_to_end
 
 
