@@ -39,10 +39,10 @@ from ftrain.runtime.state.values.objects import (
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their objects run the training, and ftrain or its adapters save what matters of them.
-_MACHINERY = ("ftrain", "accelerate", "deepspeed", "torchtitan", "megatron", "torch.distributed")
+_MACHINERY: tuple[str, ...] = ("ftrain", "accelerate", "deepspeed", "torchtitan", "megatron")
 _MACHINERY += ("lightning", "pytorch_lightning", "lightning_fabric", "torch.cuda", "torch.utils")
 _MACHINERY += ("torch.fx", "torch.jit", "tqdm", "tokenizers", "transformers.trainer")
-_MACHINERY += ("transformer_engine",)
+_MACHINERY += ("torch.distributed", "transformer_engine")
 _NOT_SEARCHED = (*(f"{one}." for one in _MACHINERY), "torch._", "transformers.tokenization")
 _NO_HOLDERS = (torch.nn.Module, torch.optim.Optimizer, torch.Tensor, np.ndarray, np.generic)
 _NO_HOLDER_IDS = set(map(id, (*_NO_HOLDERS, type, Enum, str, int, float, *CONTAINERS, *GENERATORS)))
