@@ -413,8 +413,10 @@ class Membership:
         """Count a fault that the ranks have repaired; after its last one the node is replaced."""
         last = self._nodes.quarantine.on_last_strike(node)
         self._nodes.quarantine.strike(node, epoch)
-        if last:
-            self.request_swap(node, epoch, cause, urgent=True)
+        if last and (refusal := self.request_swap(node, epoch, cause, urgent=True)):
+            self._journal.say(
+                "warning", f"node {node} is not replaced, although {cause}: {refusal}"
+            )
 
     # ------------------------------------------------------------------ the phases
 

@@ -296,6 +296,18 @@ def test_a_requested_swap_is_no_failure_and_survives_the_coordinator():
     assert (job.state, job.disk.failures_in_row) == (((0, 2), [1]), 0)
 
 
+def test_a_node_that_stays_after_its_last_strike_is_named():
+    job = Steered(spares=0)
+    for _ in range(POLICY.failures_max):
+        assert not [notice for notice in job.notices if notice.kind == "warning"]
+        job.machine.strike(1, job.machine.hard.epoch, "an audit found silent corruption")
+        job.take()
+    assert job.notices[-1].kind == "warning"
+    assert job.notices[-1].text == (
+        "node 1 is not replaced, although an audit found silent corruption: no spare is available"
+    )
+
+
 def test_why_a_request_is_refused():
     job = Steered(spares=2, swaps_per_hour_max=1, quarantine_ticks=1000)
     assert job.machine.request_swap(1, 0, "") == "generation 0 is over"

@@ -46,6 +46,11 @@ def kill_once(name, pid):
         os.kill(pid, signal.SIGKILL)
 
 
+def wait_for_spare():
+    while '"nodes":[2],"lost":[]' not in Path("run/events.jsonl").read_text():
+        time.sleep(0.02)
+
+
 def main(kind, option=""):
     import ftrain
 
@@ -76,6 +81,8 @@ def main(kind, option=""):
             kill_once("rank killed", os.getpid())
         if rank == 0 and option == "kills" and (step, again) == (3, True):
             kill_once("coordinator killed", int(Path("run/state/coordinator.pid").read_text()))
+        if option == "accumulate" and step == 2:
+            wait_for_spare()  # a node is replaced only if a spare is there at its last fault
         if option == "accumulate" and step == 10 and _seen[0] == 0:
             time.sleep(120)  # until the swap kills it: a job that is finishing replaces no node
         loss = loss_of(model, batch)
