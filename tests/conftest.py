@@ -1,6 +1,7 @@
 """A test that leaves a process, thread, socket or memory file behind fails.
 
-Mark a test ``@pytest.mark.may_leak("why")`` where that can't be helped.
+Mark a test ``@pytest.mark.may_leak("why")`` where that can't be helped. That excuses no thread,
+because it would run beside all later tests of the same process.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from multiprocessing import forkserver
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -37,6 +38,12 @@ os.environ.update(
 # OpenMP threads would spin after each operation, on cores that other processes are waiting for.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 
+# The first progress bar would start a thread that never ends. Libraries show bars unasked.
+with suppress(ModuleNotFoundError):
+    import tqdm
+
+    tqdm.tqdm.monitor_interval = 0
+
 GRACE_S = 2.0  # a killed process takes a moment to go
 
 # A shell starts background commands with SIGINT ignored, and child processes inherit that. The
@@ -56,7 +63,7 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([folder, *others]))
     if platform.machine() == "x86_64" and not os.environ.get("COLD_START"):
         _start_warm()
-    config.addinivalue_line("markers", "may_leak(why): exempt from the leak check")
+    config.addinivalue_line("markers", "may_leak(why): may leave anything but a thread behind")
 
 
 def _start_warm() -> None:
@@ -214,13 +221,13 @@ def _inventory() -> set[str]:
     return set().union(*(kind() for kind in KINDS))
 
 
-def _leaked(before: set[str]) -> set[str]:
+def _leaked(inventory: Callable[[], set[str]], before: set[str]) -> set[str]:
     """What is there now and was not before, after garbage collection and a grace period."""
-    if not _inventory() - before:
+    if not inventory() - before:
         return set()
     gc.collect()
     deadline = time.monotonic() + GRACE_S
-    while (leaked := _inventory() - before) and time.monotonic() < deadline:
+    while (leaked := inventory() - before) and time.monotonic() < deadline:
         time.sleep(0.02)
     return leaked
 
@@ -230,9 +237,8 @@ def no_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail the test that leaves something behind; set up first, so torn down last."""
     before = _inventory()
     yield
-    if request.node.get_closest_marker("may_leak") is not None:
-        return
-    leaked = _leaked(before)
+    may_leak = request.node.get_closest_marker("may_leak") is not None
+    leaked = _leaked(threads if may_leak else _inventory, before)
     for leak in leaked:
         if leak.startswith("process "):  # not to disturb the tests that follow
             try:

@@ -427,8 +427,9 @@ def test_the_blocking_twin_gives_up_on_silence_and_on_garbage() -> None:
         async with served(silent) as server:
             await asyncio.to_thread(rank, server.address)
 
+    before = set(threading.enumerate())
     asyncio.run(main())
-    assert threading.active_count() == 1
+    assert set(threading.enumerate()) <= before
 
 
 def test_a_flooding_peer_does_not_starve_the_loop() -> None:

@@ -50,6 +50,10 @@ def test_mapping():
 def test_allowed():
     kept.append(socket.socket())
 
+@pytest.mark.may_leak("which does not cover a thread")
+def test_marked_thread():
+    test_thread()
+
 def test_name_that_is_not_utf8(tmp_path):
     os.symlink("/bin/sleep", program := os.fsencode(tmp_path) + b"/\\xff")
     kept.append(subprocess.Popen(["sleep", "602"], executable=program))
@@ -77,9 +81,9 @@ def test_every_kind_of_leak_is_caught(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-rE", "-p", "no:cacheprovider", str(tmp_path)]
     text = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
     processes = ("process", "orphan", "name_that_is_not_utf8")
-    for leak in (*processes, "thread", "socket", "memory_file", "mapping"):
+    for leak in (*processes, "thread", "marked_thread", "socket", "memory_file", "mapping"):
         assert f"ERROR test_planted.py::test_{leak} - Failed: left behind" in text, text
-    assert "9 passed, 7 errors" in text, text
+    assert "10 passed, 8 errors" in text, text
     left_behind = re.findall(r"left behind: process (\d+): sleep", text)
     assert len(left_behind) >= len(processes), text
     deadline = time.monotonic() + 30  # a killed process has to be scheduled to end

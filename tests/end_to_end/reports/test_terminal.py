@@ -62,8 +62,7 @@ def screen(text):
     return "\n".join(line.rstrip() for line in lines).rstrip().splitlines()
 
 
-def test_nested_bars_are_redrawn_below_the_finished_lines(tmp_path, monkeypatch):
-    monkeypatch.setattr(tqdm, "monitor_interval", 0)  # no thread
+def test_nested_bars_are_redrawn_below_the_finished_lines(tmp_path):
     with open(tmp_path / "shown", "a", newline="") as shown:
         console = Console(progress_piped_every_s=1.0, stream=shown, in_place=True)
         lines = TerminalLines(b"[0] ", b"stderr")

@@ -149,11 +149,10 @@ def test_other_samples_of_the_same_number_are_noticed(kind, tmp_path):
     assert "samples are other ones" in difference(first, summary(1, "other"))
 
 
-def test_the_saved_copy_of_a_shuffled_table_is_no_change(tmp_path, monkeypatch):
+def test_the_saved_copy_of_a_shuffled_table_is_no_change(tmp_path):
     """axolotl trains on the one at first, and on the other after a restart."""
     import datasets
 
-    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # no thread
     (shuffled := table(0, None).shuffle(seed=0)).save_to_disk(tmp_path)
     first, copy = summarize(DataLoader(shuffled)), datasets.load_from_disk(tmp_path)
     assert difference(first, summarize(DataLoader(copy))) == ""

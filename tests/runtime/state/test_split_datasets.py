@@ -6,7 +6,6 @@ from collections import Counter
 import datasets
 import pytest
 import torch
-import tqdm
 from accelerate import PartialState
 from accelerate.data_loader import prepare_data_loader
 from datasets.distributed import split_dataset_by_node
@@ -24,11 +23,6 @@ pytestmark = [
 ]
 ALL = list(range(240))
 READ = []
-
-
-@pytest.fixture(autouse=True)
-def no_progress_thread(monkeypatch):
-    monkeypatch.setattr(tqdm.tqdm, "monitor_interval", 0)
 
 
 def table():

@@ -375,7 +375,6 @@ def test_a_loop_that_is_left_in_a_skipped_step_has_the_state_from_before(capsys)
 @pytest.mark.parametrize("part", ["model", "in place", "update"])
 @pytest.mark.parametrize("first", [0, SKIPPED.start])
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Dynamo does not know")
-@pytest.mark.may_leak("the compiler starts tqdm's monitor thread")
 def test_compiled_code_trains_again_after_a_skip(part, first):
     class Outer(nn.Module):
         def __init__(self, inner):

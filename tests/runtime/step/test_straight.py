@@ -6,12 +6,14 @@ import random
 import subprocess
 import sys
 import threading
+import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 import torch
+from launching import wait_for
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
@@ -158,19 +160,33 @@ def test_what_was_accepted_is_not_written_to_again(tmp_path: Path, readers: int)
 
 
 class GoneFrom(LocalFile):
-    """A file whose store is gone from one read of data on, for one of the threads."""
+    """A file whose store is gone for one of two threads, while both read their first chunk."""
 
     def __init__(self, path: Path, *, for_main: bool) -> None:
         super().__init__(path)
-        self.for_main, self.reads, self.reads_before = for_main, 0, 0
+        self.for_main = for_main
+        self.restoring = False
+        self.readers: list[int] = []  # the thread of each read during the restore
+        self.both_read = threading.Barrier(2, timeout=60)
 
     def read_into(self, offset: int, parts: Sequence[memoryview], seen: Seen = unseen) -> None:
-        self.reads += 1
         super().read_into(offset, parts, seen)
-        main = threading.current_thread() is threading.main_thread()
-        if threading.active_count() > 1 and main == self.for_main and not self.reads_before:
-            self.reads_before = self.reads
+        if not self.restoring:
+            return
+        thread = threading.get_ident()
+        self.readers.append(thread)
+        if self.readers.count(thread) > 1:
+            return
+        self.both_read.wait()
+        if (thread == threading.main_thread().ident) == self.for_main:
             raise ObjectStoreError("the store is gone")
+        (failed,) = set(self.readers) - {thread}
+        wait_for(lambda: not is_taking_chunks(failed))
+
+
+def is_taking_chunks(thread: int) -> bool:
+    frames = traceback.walk_stack(sys._current_frames()[thread])
+    return any(frame.f_code.co_qualname == "Restoration._map.<locals>.run" for frame, _ in frames)
 
 
 @pytest.mark.slow
@@ -180,10 +196,11 @@ def test_a_reader_that_fails_stops_the_others(tmp_path: Path, for_main: bool) ->
     save(tmp_path / "w.seg", tensors)
     file = GoneFrom(tmp_path / "w.seg", for_main=for_main)
     reader = SegmentReader(file)
+    restoration = Restoration([reader], readers=2)
+    file.restoring = True
     with closing(reader), pytest.raises(ObjectStoreError, match="is gone"):
-        Restoration([reader], readers=2).fill(blank(tensors))
-    assert 0 < file.reads_before <= file.reads <= file.reads_before + 4
-    assert file.reads < 60
+        restoration.fill(blank(tensors))
+    assert len(file.readers) == 2
 
 
 PEAK = """

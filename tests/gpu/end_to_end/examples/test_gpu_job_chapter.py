@@ -133,7 +133,6 @@ def folder(tmp_path, monkeypatch, warm_frameworks):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
     monkeypatch.setenv("HF_HOME", str(tmp_path / "huggingface"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # no thread
     with warm_frameworks():
         yield tmp_path
 
