@@ -145,6 +145,10 @@ def huggingface():
         def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
             record(state.global_step, math.floor(state.epoch + 1e-9), optimizer)
 
+    if "DEEPSPEED" in os.environ:
+        import deepspeed
+
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it compiles for minutes
     arguments = TrainingArguments(
         "out",
         per_device_train_batch_size=BATCH,
