@@ -21,20 +21,22 @@ class ParityLag:
         self.lean_intervals = config.fixed_lag // 2 + 1
         """Snapshot intervals from one snapshot to the next in lean mode: with this many, a rank
         that keeps the bound has waited for one snapshot's parity before it takes the next."""
-        self._first_step: int | None = None
+        self._first_step = 0
         self._budget_s = config.parity_wait_s_max
         self._refilled_s = 0.0
         self._timed_out = False
         self._warned = False
         self._warned_s = -_WARN_EVERY_S
 
+    def start_at(self, step: int) -> None:
+        """Training starts or resumes at boundary ``step``, from which the lag counts."""
+        self._first_step = step
+
     def required_step(self, step: int, *, needs_slot: bool = False) -> int | None:
         """The step that parity has to reach before ``step`` completes, if any.
 
         ``needs_slot``: a snapshot follows the step, and needs the slot that parity holds now.
         """
-        if self._first_step is None:
-            self._first_step = step
         if needs_slot and self._lag_steps_max:
             return step
         required = step + 1 - self._lag_steps_max

@@ -46,6 +46,7 @@ class Pacer:
         """Training starts or resumes at boundary ``step``."""
         self._previous = step
         self._quiet_steps = range(0)
+        self._lag.start_at(step)
 
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""

@@ -88,8 +88,10 @@ def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(
 @pytest.mark.end_to_end
 def test_zero_3_is_rebuilt_from_parity_after_a_node_kill(tmp_path):
     faults = ("faults=kill_node", "faults.node=1", "faults.at_step=11")
+    # The ranks wait for parity, so that there is some when the node is lost.
+    bounded = ("snapshot.parity_lag_max=1", "snapshot.parity_wait_share_max=1")
     job = (JOB, "out", "3-bf16", "--pause-s", "0.1")
-    _, incidents = launch(tmp_path, "--local-nodes", "3", *faults, *job, update_steps=2)
+    _, incidents = launch(tmp_path, "--local-nodes", "3", *faults, *bounded, *job, update_steps=2)
     assert [incident["restore"]["level"] for incident in incidents] == ["parity"]
     assert incidents[0]["restore"]["version"]["step"] > 0
     assert_same_as_without_ftrain(tmp_path, 3, ["3-bf16"])

@@ -73,10 +73,27 @@ def test_remembering_the_next_event_changes_no_decision(seed):
 
 def test_a_lean_rank_waits_for_its_slot_before_the_update_that_needs_it():
     pacer = pacer_with(5, lean=True)
+    pacer.start_at(12)
     for step in (13, 17):
         pacer.at_boundary(step, last=False, copied_step_s=0.0)
     pacer.wait_for_parity(20)
     assert [call.args[0] for call in pacer.client.wait_for_parity.call_args_list] == [20]
+
+
+@pytest.mark.parametrize("start", [0, 1000])
+@pytest.mark.parametrize(("known_after", "first_wait"), [(0, 9), (5, 9), (20, 20)])
+def test_the_lag_of_parity_counts_from_the_start(start, known_after, first_wait):
+    """A rank learns that its state needs parity only when the first snapshot is committed."""
+    pacer = pacer_with(3)
+    pacer.start_at(start)
+    waits = []
+    for step in range(start, start + 30):
+        pacer.client.needs_parity = step >= start + known_after
+        if pacer.may_wait:
+            pacer.wait_for_parity(step)
+        waits.append(pacer.client.wait_for_parity.called)
+        pacer.at_boundary(step + 1, last=False, copied_step_s=0.0)
+    assert waits.index(True) == first_wait
 
 
 @pytest.mark.parametrize(("cost_s", "interval"), [(0.001, 100), (0.1, 400)])
