@@ -191,9 +191,15 @@ class Launch:
         return True
 
 
+def write_script(path: Path, source: str) -> None:
+    """Leaves an equal file alone: a process that is starting would read it while it is empty."""
+    if not path.exists() or path.read_text() != source:
+        path.write_text(source)
+
+
 def launched(folder: Path, source: str, *tokens: str, **options: Any) -> Launch:
     """Launch a script with this source; use it in a ``with`` statement."""
-    (folder / "train.py").write_text(source)
+    write_script(folder / "train.py", source)
     return Launch(folder, *tokens, **options)
 
 

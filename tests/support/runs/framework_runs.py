@@ -11,7 +11,7 @@ from unittest import mock
 
 from forked_script import DEEPSPEED
 from launch_checks import EXACT_IF_REPEATED
-from launching import SETTINGS, Launch, launched, rows, wait_for
+from launching import SETTINGS, Launch, launched, rows, wait_for, write_script
 from locations import SCRIPTS
 from s3_server import free_port
 
@@ -60,7 +60,7 @@ def _results(folder, ranks=2):
 
 def start_python(folder, *arguments, variables=(), **options):
     """Starts ``train.py`` with a fork server's options and variables, to share its warm image."""
-    (folder / "run_script.py").write_text(_RUN_SCRIPT)
+    write_script(folder / "run_script.py", _RUN_SCRIPT)
     environment = server_environment(dict(os.environ), 1) | dict(variables)
     command = [sys.executable, "-P", "run_script.py", *arguments]
     return subprocess.Popen(command, cwd=folder, env=environment, **options)
