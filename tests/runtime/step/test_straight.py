@@ -206,7 +206,7 @@ def test_a_reader_that_fails_stops_the_others(tmp_path: Path, for_main: bool) ->
 PEAK = """
 import sys
 from pathlib import Path
-sys.path.insert(0, sys.argv[2])
+sys.path[:0] = sys.argv[2:]
 import test_straight as here
 import torch
 
@@ -237,7 +237,7 @@ def test_a_load_takes_two_chunks_of_memory_at_most(tmp_path: Path, packed: bool)
     plan = plan_image([saved], lambda key: SHARE, 0, 16 << 20)
     write(path, plan, bytes(tensor_view(saved.tensor)), compress=packed)
     assert packed == (path.stat().st_size < (60 << 20))
-    words = [sys.executable, "-c", PEAK, str(path), str(Path(__file__).parent)]
+    words = [sys.executable, "-c", PEAK, str(path), *sys.path]
     done = subprocess.run(words, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) < 2 * (16 << 20)
