@@ -180,6 +180,7 @@ class GoneFrom(LocalFile):
         self.both_read.wait()
         if (thread == threading.main_thread().ident) == self.for_main:
             raise ObjectStoreError("the store is gone")
+        # Otherwise this thread could take further chunks before the error has reached the restore.
         (failed,) = set(self.readers) - {thread}
         wait_for(lambda: not is_taking_chunks(failed))
 
