@@ -19,6 +19,7 @@ Shared by all packages:
 
 - ``errors.py``: every error that ftrain raises on purpose, with its exit code.
 - ``environment.py``: the only module that reads environment variables.
+- ``generated.py``: finds the time stamps and job ids in names and commands.
 - ``job.py``: ``job.json``, which the supervisor writes for the processes that it starts.
 - ``clock.py``: a clock that tests can replace.
 - ``monitoring/``: the event log, and the shared memory through which ranks are observed.

@@ -64,6 +64,20 @@ _INHERITED = (VERIFY_VARIABLE, END_TIME_FILE_VARIABLE)
 _held_secret = ""
 
 
+@dataclass(frozen=True, slots=True)
+class TypedCommand:
+    """A launch's command line, for messages that repeat it.  It has no secrets."""
+
+    options: str = ""  # ftrain's own, without those that set ``launch.run``
+    program: str = ""  # the script and its arguments; empty if the user has not typed them
+    digests: tuple[str, ...] = ()  # of the ranks' arguments; see ``command_digests``
+
+    def with_options(self, added: str) -> str:
+        """The whole command, with the ``added`` options; empty if it is not known."""
+        words = ("ftrain launch", added, self.options, self.program)
+        return " ".join(filter(None, words)) if self.program else ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankContext:
     """What ``ftrain launch`` tells each of its ranks."""
@@ -81,6 +95,7 @@ class RankContext:
     start_ns: int  # CLOCK_MONOTONIC: the rank was forked
     agent_socket: str = ""  # for rolling back in place
     step_holds: bool = False  # ranks wait for the fault injector at the steps that it lists
+    command: TypedCommand = TypedCommand()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -72,6 +72,10 @@ class RestartDiffersError(UsageError):
 class NewStartError(FtrainError):
     """A rank asks the launcher to run the script again.  The script never sees it."""
 
+    def __init__(self, text: str, request: object = None) -> None:
+        super().__init__(text)
+        self.request = request  # a StartRequest, if the next start needs one
+
 
 class StartedOverError(FtrainError):
     """A restarted script has not resumed, and would overwrite its own checkpoints."""

@@ -6,11 +6,12 @@ Written once per launch to ``<run_dir>/job.json`` with mode 0600, because it hol
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
+from ftrain.comms.environment import TypedCommand
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
@@ -39,6 +40,7 @@ class JobSpec:
     coordinator: str  # "host:port"; with an election, the path of a file that names the leader
     front_pid: int
     election: Election | None = None  # None: node 0's host runs the coordinator
+    command: TypedCommand = field(default_factory=TypedCommand)
 
     @property
     def nodes(self) -> int:

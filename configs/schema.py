@@ -51,6 +51,7 @@ class LaunchConfig:
     host: str = "127.0.0.1"  # address under which other nodes reach this one
     run_id: str = ""  # default: kept in the run directory
     run_dir: str = ""  # default: ./ftrain-runs/<script name>
+    run: str = "auto"  # which saved run to continue: auto | new | continue | a run's number
     log_dir: str = ""  # default: <run_dir>/logs
     log_attempts: int = 20  # newest attempts whose logs are kept, besides the first three
     tee: str = "3"  # torchrun's Std: 0 none, 1 stdout, 2 stderr, 3 both, or "0:1,1:3"

@@ -391,9 +391,13 @@ class DurableStore:
                 found.append(decode_fence(folder / FENCE_NAME))
         return tuple(found)
 
-    def seed(self) -> int | None:
-        """The run's seed, from the newest record that has one; raises as :meth:`fence_files`."""
-        seeds = (file.seed for file in reversed(self.fence_files()))
+    def seed(self, fence: int | None = None) -> int | None:
+        """The seed in the record of ``fence``, or else in the newest record that has one.
+
+        Raises as :meth:`fence_files`.
+        """
+        files = sorted(self.fence_files(), key=lambda file: (file.fence == fence, file.fence))
+        seeds = (file.seed for file in reversed(files))
         return next((seed for seed in seeds if isinstance(seed, int)), None)
 
     # ---- tidying

@@ -138,7 +138,6 @@ class Word(IntEnum):
     HEARTBEAT_THREAD = 128  # its id in the kernel
     RESTORE_BYTES = 129  # that this generation's restore has read so far
     RESTORE_TOTAL_BYTES = 130  # ... and has to read; 0 = not known yet
-    RESUMED = 131  # STEP_OFFSET plus one, of the Session that trains on from the restore plan
     KEEP_EPOCH = 132  # of a snapshot that needs a checkpoint before the next trainer begins
     KEEP_STEP = 133  # its boundary, written last; 0 = none
     SCRIPT_START = 134  # a messages.ScriptStart, of a script that runs no Session loop

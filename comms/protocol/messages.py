@@ -223,6 +223,26 @@ class FailedUpdate:
 
 
 @dataclass(frozen=True, slots=True)
+class ChoiceReport:
+    """Which run a Session or trainer has got."""
+
+    outcome: str  # "new", "continued", or "restored" if it has no step left
+    run: int  # its number
+    left_behind: str = ""  # an unfinished run that it does not continue, and how to, in words
+    uncompared: str = ""  # what may differ from a restored run without being seen
+    shown: bool = True  # rank 0's line about it reaches the terminal
+
+
+@dataclass(frozen=True, slots=True)
+class StartRequest:
+    """What ranks that ask to run the script again have found out, for its next start."""
+
+    run: int = 0  # the number of the run that the first Session or trainer gets; 0: any
+    reason: str = ""  # why, in words
+    seed: int = 0  # that this run was begun with; 0: the present one
+
+
+@dataclass(frozen=True, slots=True)
 class RankFailure:
     """A rank that ended, hung or broke."""
 
@@ -239,6 +259,7 @@ class RankFailure:
     node: int = field(default=-1, compare=False)  # where it failed; set in an incident's record
     # kind=exit: the exception that the script had caught, or its message.  No decision reads it.
     error: str = ""
+    request: StartRequest | None = None  # kind=new_start
 
 
 @dataclass(frozen=True, slots=True)
@@ -634,6 +655,7 @@ class Formation:
     draining: bool = False  # a node leaves as soon as this generation has a snapshot
     memory: MemoryLevel = MemoryLevel.FULL  # it may fall while the ranks run
     superseded: bool = False  # without snapshots: a checkpoint is newer than `restore`
+    request: StartRequest | None = None  # of an earlier start in this launch
 
     @property
     def world_size(self) -> int:

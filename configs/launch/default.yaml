@@ -17,6 +17,7 @@ log_attempts: 20  # newest attempts whose logs are kept, besides the first three
 tee: "3"  # 0 none, 1 stdout, 2 stderr, 3 both, or per local rank: "0:1,1:3"
 redirects: "0"
 max_restarts: 3  # in a row without getting any further; the next failure ends the run
+run: auto  # which saved run to continue: auto, new (--new), continue (--continue), or a run's number
 resume_from: ""  # a glob of the script's own checkpoints
 resume_args: null  # added to its arguments if that matches, with {path} and {step} filled in
 start_over: auto  # if a restarted script does not resume: stop, or continue; auto: stop unless max_restarts is set

@@ -235,6 +235,10 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "launch.log_attempts": _at_least(1),
     "launch.max_restarts": _at_least(0),
     "launch.start_over": (lambda v: v in ("auto", "stop", "continue"), "auto, stop or continue"),
+    "launch.run": (
+        lambda v: re.fullmatch("auto|new|continue|[1-9][0-9]{0,8}", v) is not None,
+        "auto, new, continue or a run's number",
+    ),
     "launch.tee": _STD_RANGE,
     "launch.redirects": _STD_RANGE,
     "launch.numa_binding": (

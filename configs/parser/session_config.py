@@ -24,6 +24,7 @@ from ftrain.configs.schema import FtrainConfig, public_name
 STANDALONE_KEYS = frozenset(
     {
         "launch.run_dir",
+        "launch.run",
         "launch.global_accumulation",
         "launch.disabled_features",
         "checkpoint.enabled",

@@ -125,6 +125,7 @@ def shared_environment(
         start_ns=time.monotonic_ns(),
         agent_socket=agent_socket,
         step_holds=uses_holds(job.config),
+        command=job.command,
     )
     world_size = formation.world_size
     deepspeed = {

@@ -51,13 +51,13 @@ from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.standby import StandbyRanks
 from ftrain.launch.common.exits import exits_by_itself
-from ftrain.launch.common.formatting import step_text
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
     RankAudit,
     RankCannotPark,
     RankCannotRestart,
+    RankChoice,
     RankDataset,
     RankLearning,
     RankParked,
@@ -374,6 +374,8 @@ class RankRunner:
             self._coordinator.notify("cannot_restart", message.text)
         elif isinstance(message, RankDataset):
             self._coordinator.notify("dataset", message.text)
+        elif isinstance(message, RankChoice):
+            self._coordinator.notify("choice", message.text, **asdict(message.choice))
         elif isinstance(message, RankResized):
             kind = "rate_jump" if message.effect.jumps else "resize_effect"
             self._coordinator.notify(kind, message.text, **asdict(message.effect))
@@ -642,19 +644,10 @@ class RankRunner:
             self._coordinator.notify("save", "", step=progress.save_step)
         self._save_step = progress.save_step
         if self.group is not None:
-            self._report_state_use(self.group, progress)
+            self._keep_previous_run(self.group, progress)
 
-    def _report_state_use(self, group: RankGroup, progress: Progress) -> None:
-        """The ranks have resumed, or a program's next trainer is about to begin."""
-        formation = group.formation
-        restore = formation.restore
-        version = restore.version
-        if progress.resumed_offset >= 0 and not group.resumed and version:
-            group.resumed = True
-            if group.ranks[0].rank == 0 and not formation.restarts:
-                where = step_text(version.step, progress.resumed_offset)
-                source = "the other nodes' memory" if restore.in_memory else "the checkpoint"
-                self._coordinator.notify("info", f"ftrain: resumes at {where} from {source}")
+    def _keep_previous_run(self, group: RankGroup, progress: Progress) -> None:
+        """Ask for a checkpoint of the snapshot that the next trainer or run will replace."""
         if progress.keep is not None and progress.keep != group.keep:
             group.keep = keep = progress.keep
             self._coordinator.notify("save", "", step=keep.step + 1, epoch=keep.epoch)

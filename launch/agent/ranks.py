@@ -151,7 +151,6 @@ class Progress:
     step_s: float  # median
     total_steps: int  # 0 unknown
     save_step: int  # boundary of the newest session.save() of all ranks, plus one
-    resumed_offset: int = -1  # of the trainer that trains on from the restore plan; -1: none does
     keep: VersionId | None = None  # the next trainer waits for a checkpoint of this snapshot
     kept_min: int = -1  # the lowest of the boundaries behind `kept_max`
 
@@ -189,8 +188,7 @@ class RankGroup:
     stopped_ns: int = 0
     forked_ns: int = 0
     stepped: bool = False
-    resumed: bool = False  # and that was reported
-    keep: VersionId | None = None  # likewise
+    keep: VersionId | None = None  # the newest snapshot whose checkpoint was asked for
     checked: bool = False
     reported_done: bool = False
     terminated: bool = False  # stopped by SIGTERM, because the script runs no Session loop
@@ -378,8 +376,6 @@ class RankGroup:
         medians = [page[Word.STEP_MEDIAN_NS] for page in pages]
         median_ns = statistics.median(medians)
         keep_step = min(page[Word.KEEP_STEP] for page in pages)
-        # Only a step shows that a run goes on: its end may follow from the data, or be refused.
-        resumed = min(page[Word.RESUMED] if page[Word.STEP_BEGAN_NS] else 0 for page in pages)
         return Progress(
             step=min(steps),
             step_max=max(steps),
@@ -389,7 +385,6 @@ class RankGroup:
             step_s=median_ns / _SECOND_NS,
             total_steps=pages[0][Word.TOTAL_STEPS],
             save_step=min(page[Word.SAVE_STEP] for page in pages),
-            resumed_offset=resumed - 1,
             keep=VersionId(pages[0][Word.KEEP_EPOCH], keep_step) if keep_step else None,
         )
 
@@ -509,6 +504,7 @@ class RankGroup:
             update=error.update,
             restarts_max=error.restarts_max,
             error=caught,
+            request=error.request,
         )
 
     def deserter(self, failure: RankFailure) -> LocalRank | None:

@@ -45,6 +45,12 @@ def command_text(argv: Sequence[str], *, module: bool = False) -> str:
     return text.encode(errors="replace").decode()[:_COMMAND_CHARACTERS_MAX]
 
 
+def words_text(words: Sequence[str]) -> str:
+    """Words as one line for a shell, without secrets and control characters."""
+    text = shlex.join(without_secrets(words))[:_COMMAND_CHARACTERS_MAX]
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
 def difference_text(before: Sequence[str], after: Sequence[str]) -> str:
     """Describe the changes without secrets, as in ``--seed 1 -> --seed 2, --steps 30 (new)``; empty
     if only the order or the spelling of options differs."""

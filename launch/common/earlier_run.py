@@ -23,16 +23,14 @@ def changed_arguments(job: JobSpec) -> list[str]:
         before = json.loads(Path(job.run_dir, "job.json").read_bytes())["argv"]
         changes = difference_text(before[1:], job.argv[1:])
         if changes and checkpoint.enabled and DurableStore(checkpoint.dir).survey().versions:
-            text = f"the script's arguments differ from the last launch: {changes}"
-            if not job.config.launch.attach:  # a trainer may train anew by itself
-                text += f". The run in {job.run_dir} already has a checkpoint; "
-                text += new_run_advice(job)
-            return [text]
+            return [f"the script's arguments differ from the last launch: {changes}"]
     return []
 
 
 def new_run_advice(job: JobSpec) -> str:
-    """How to start from scratch: every place that a launch would resume from has to change."""
+    """How to train from step 0.  A replica group needs other places to resume from."""
+    if not job.config.fleet.coordinator:
+        return "to train from step 0, launch with --new"
     checkpoint = job.config.checkpoint
     places = ["--run-dir"]
     if checkpoint.dir and not Path(checkpoint.dir).is_relative_to(job.run_dir):

@@ -19,6 +19,7 @@ from msgspec import Struct, field
 from ftrain.checkpoint.interval import Interval
 from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.messages import (
+    ChoiceReport,
     Formation,
     HardwareFinding,
     Notice,
@@ -611,6 +612,12 @@ class WarningEvent(TextEvent, frozen=True, kw_only=True, tag="warning"):
 
 class DatasetEvent(TextEvent, frozen=True, kw_only=True, tag="dataset"):
     """The data is not that of the restored snapshot or checkpoint."""
+
+
+class ChoiceEvent(TextEvent, frozen=True, kw_only=True, tag="choice"):
+    """A Session or trainer has found saved runs, and continues one of them or none."""
+
+    data: ChoiceReport
 
 
 class CannotRestartEvent(TextEvent, frozen=True, kw_only=True, tag="cannot_restart"):

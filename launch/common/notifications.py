@@ -120,6 +120,8 @@ class EventNotifications:
         elif kind == "numerics" and (data := fields["data"])["action"] in _LEARNING_ACTIONS:
             action = str(data["action"])
             self._send(notification(self._run, action, fields["text"], step=data["step"]))
+        elif kind == "choice" and fields["data"]["left_behind"]:
+            self._send(notification(self._run, "left_behind", fields["text"]))
         elif kind == "rate_jump":
             self._send(notification(self._run, kind, fields["text"], **fields["data"]))
         elif kind in _EVENT_KINDS:

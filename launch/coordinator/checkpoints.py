@@ -32,6 +32,8 @@ from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.plan import DurableVersion
+from ftrain.runtime.extensions.experiment.new_runs import open_token
+from ftrain.runtime.extensions.experiment.records import read_trainers
 
 
 class CheckpointAccess:
@@ -84,10 +86,15 @@ class CheckpointAccess:
     def take_over(self, hard: MembershipHard) -> None:
         """Learn the fences of this launch, which an earlier coordinator may not have written."""
         if hard.formation is not None:
-            self.seed = self.publisher.seed = hard.formation.seed
+            self.use_seed(hard.formation.seed)
         for fence, parent in hard.parents:
             self.publisher.begin(fence, parent, defer=True)
         self._is_planning = hard.formation is None
+
+    def use_seed(self, seed: int) -> None:
+        """Seed the ranks of the next generations from ``seed``, and store it with those."""
+        self.seed = seed
+        self.publisher.seed = seed
 
     def begin(self, fence: int, parent: VersionId | None) -> None:
         """Record a generation, as :meth:`Publisher.begin` does.  Its restore is planned now."""
@@ -130,13 +137,23 @@ class CheckpointAccess:
         self._bad.rule_out(mark for mark in marks.marks if mark.kind is MarkKind.UNSOUND)
         self.skips = marks.skips
         if self.publisher.seed is None:
-            stored = self._store.seed()
-            self.seed = self.publisher.seed = self.seed if stored is None else stored
+            stored = self._stored_seed(survey.versions[0].fence if survey.versions else None)
+            self.use_seed(self.seed if stored is None else stored)
         survey = replace(survey, problems=survey.defects)  # the planner judges incomplete ones
         problems = all_problems(self._store, survey, self._published)
         for problem in problems:
             self._warn(problem)
         return restorable(survey), problems
+
+    def _stored_seed(self, fence: int | None) -> int | None:
+        """The seed of the newest checkpoint's run.  ``--new`` gets another, for a new sample."""
+        if self._job.config.launch.run != "new":
+            return self._store.seed(fence)
+        directory = Path(self._job.config.checkpoint.dir)
+        records = read_trainers(directory)
+        token = open_token(records, self._job.command.digests, directory)
+        seeds = (one.run_seed for one in records if token and one.token == token)
+        return next(filter(None, seeds), None)
 
     def discover(self, first_fence: int) -> bool:
         """Report the checkpoints that ranks published themselves; whether there are new ones.

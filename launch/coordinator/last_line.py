@@ -39,8 +39,21 @@ def last_line(
     if not end.exit_code and (step := complete_at(account)):
         # The script may have gone on to evaluate or export, so only training is spoken of.
         where = f"step {step} of the trainer" if account.step_offset else f"step {step}"
-        return f"ftrain: already complete at {where}, so no step was trained; {new_run_advice(job)}"
+        return f"ftrain: already complete at {where}, so no step was trained{_repeat(job, launch)}"
     return f"ftrain: {end.reason}{unsound or _advice(job, end, launch, saved=saved, paused=paused)}"
+
+
+def left_behind_note(launch: LaunchSummary) -> str:
+    """What to add to any last line: an unfinished run that the launch has not continued."""
+    notes = dict.fromkeys(one.data.left_behind for one in launch.choices)
+    return "".join(f". {text}" for text in notes if text)
+
+
+def _repeat(job: JobSpec, launch: LaunchSummary) -> str:
+    """The end of the line of a launch that has only restored a result."""
+    gaps = dict.fromkeys(one.data.uncompared for one in launch.choices)
+    uncompared = "".join(f"; not compared: {text}" for text in gaps if text)
+    return f"{uncompared}; {new_run_advice(job)}"
 
 
 def log_note(job: JobSpec, end: EndJob, failures: Mapping[int, tuple[int, RankFailure]]) -> str:
@@ -69,7 +82,7 @@ def _advice(job: JobSpec, end: EndJob, launch: LaunchSummary, *, saved: bool, pa
     if not end.exit_code and paused:
         return ", but the trainer has only paused: the same command continues the run"
     if not end.exit_code and launch.account.only_restored:
-        return f", but no step was trained; {new_run_advice(job)}"
+        return f", but no step was trained{_repeat(job, launch)}"
     if end.exit_code != EXIT_SAVED:
         shares_gpus = job.config.launch.local_nodes > 1 and _WRONG_GPU.search(end.reason)
         return _LOCAL_NODES_ADVICE if shares_gpus else ""

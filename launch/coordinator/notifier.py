@@ -24,6 +24,7 @@ _BROADCAST_HOSTS_MAX = 16  # with more, what every node says would flood every t
 _FLUSH_S = 3.0  # supervisors end the launch 5 s after their agents have exited
 _LOG_ONLY_KINDS = (
     "audit",
+    "choice",
     "dataset",
     "memory",
     "nodes",

@@ -24,6 +24,7 @@ from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Formation, VersionId
 from ftrain.launch.common.events import (
     CannotRestartEvent,
+    ChoiceEvent,
     CopiedEvent,
     CopyFailedEvent,
     DatasetEvent,
@@ -280,6 +281,7 @@ class LaunchSummary:
     coordinators: int = 0  # processes, so restarts plus one
     incidents: list[IncidentEvent] = field(default_factory=list)
     resumes: list[ResumeEvent] = field(default_factory=list)
+    choices: list[ChoiceEvent] = field(default_factory=list)  # one for each Session or trainer
     unrecovered: UnrecoveredEvent | None = None  # the incident that the launch ended in
     problems: list[ProblemEvent | SparesEvent] = field(default_factory=list)
     published_steps: list[int] = field(default_factory=list)
@@ -365,6 +367,8 @@ class LaunchSummary:
                 self.unrecovered = event
                 self.account.count(event.restart_s, steps_recomputed=0)
                 self.restarting_since_s = 0.0
+            case ChoiceEvent():
+                self.choices.append(event)
             case NodesEvent():
                 self.lost_nodes = event.data.lost
             case SparesEvent():

@@ -64,6 +64,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
 
     ftrain's own options win over the launcher's, and those over torchrun's variables.
     """
+    typed = request.typed
     request = parse_launch([*request.words, request.argv[0]], use_variables=False)
     ours = _keys(request)
     absolute: list[str] = []  # ftrain's own paths, which the job's directory must not change
@@ -91,6 +92,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
         overrides=(*overrides, *request.overrides, *absolute),
         notes=(*notes, *request.notes, *theirs.notes),
         user_config=request.user_config,
+        typed=typed,
         assign_node_rank=request.assign_node_rank or theirs.assign_node_rank,
         shown_ranks=request.shown_ranks or theirs.shown_ranks,
         stop_signals=(*request.stop_signals, *theirs.stop_signals),

@@ -145,6 +145,7 @@ class JobSupervisor:
         self._epoch = 0  # of this host's last ranks, once it has given up
         self._coordinator: Service | None = None
         self.saw_end = False
+        self.interrupted = False  # by Ctrl-C
         self.repeats = False  # the job has ended with a failure that other hosts would repeat
         self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
         checkpoint = job.config.checkpoint
@@ -347,6 +348,7 @@ class JobSupervisor:
 
     def _stop(self, number: signal.Signals) -> None:
         interrupt = number == signal.SIGINT
+        self.interrupted |= interrupt
         grace_s = self._job.config.launch.stop_grace_s
         left_s = 0.0 if interrupt and self._processes.finished else grace_s
         self._exit_by_s = min(self._exit_by_s, time.monotonic() + left_s)

@@ -12,15 +12,16 @@ import os
 import re
 import signal
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from ftrain.comms.environment import VERIFY_VARIABLE, inherited_environment
+from ftrain.comms.environment import VERIFY_VARIABLE, TypedCommand, inherited_environment
 from ftrain.comms.errors import UsageError
 from ftrain.configs.parser.installation import require_hydra
 from ftrain.configs.parser.keys import groups, is_override
 from ftrain.configs.parser.sources import UserConfig, locate
 from ftrain.configs.parser.values import escaped
+from ftrain.launch.common.arguments import words_text
 from ftrain.launch.supervisor.torchrun_options import (
     FLAGS,
     NAMES,
@@ -68,7 +69,8 @@ more examples:
 Exit codes:
   0    training finished
   1    the script failed, or the final checkpoint could not be written
-  2    invalid command line, configuration or run directory, or no memory for snapshots
+  2    invalid command line, configuration or run directory, no memory for snapshots, or a
+       saved run that needs --new or --continue
   75   stopped on request and saved; run the same command to resume
   130  forced to stop
 """
@@ -80,7 +82,10 @@ _OURS_SURELY = (
     "--local-nodes",
     "--spares",
     "--resume-args",
+    "--new",
+    "--continue",
 )
+_RUN_CHOICE = re.compile(r"--new|--continue|\+*launch\.run=.*")
 _NEAR = 0.75  # likeness from which an option may be meant; the script's own are less like ours
 _USER_OF_URI = re.compile(r"://\S*@")
 
@@ -100,6 +105,8 @@ class LaunchRequest:
     shown_ranks: frozenset[int] | None = None  # the local ranks that print to the terminal
     stop_signals: tuple[signal.Signals, ...] = ()  # besides those that always stop a job
     words: tuple[str, ...] = ()  # the options and overrides as they were typed
+    # The whole command line, also if the job was found inside another command.
+    typed: TypedCommand = field(default_factory=TypedCommand)
 
 
 class Parser(argparse.ArgumentParser):
@@ -201,6 +208,17 @@ class _LaunchParser:
             "--run-dir",
             metavar="DIR",
             help="directory for checkpoints and logs (default: ./ftrain-runs/<script name>)",
+        )
+        option(
+            "--new",
+            action="store_true",
+            help="start from step 0, and keep the saved runs; a restart or requeue of the same"
+            " command still goes on",
+        )
+        option(
+            "--continue",
+            action="store_true",
+            help="continue the newest saved run, with the script's new values",
         )
         option(
             "--max-restarts",
@@ -373,6 +391,7 @@ def parse_launch(tokens: Sequence[str], *, use_variables: bool = True) -> Launch
     if "standalone" in torchrun.flags and user_config is not None:  # it wins over the files
         for name, value in (("nnodes", "1"), ("node_rank", "0"), ("rdzv_endpoint", "")):
             given.setdefault(f"launch.{name}", Given("--standalone", value))
+    words = tuple(tokens[: len(tokens) - len(argv)])
     return LaunchRequest(
         overrides=(*(f"{key}={one.value}" for key, one in given.items()), *overrides),
         argv=tuple(argv),
@@ -384,8 +403,13 @@ def parse_launch(tokens: Sequence[str], *, use_variables: bool = True) -> Launch
         assign_node_rank=torchrun.assign_node_rank,
         shown_ranks=torchrun.shown_ranks,
         stop_signals=torchrun.stop_signals,
-        words=tuple(tokens[: len(tokens) - len(argv)]),
+        words=words,
+        typed=TypedCommand(words_text(_without_run_choice(words)), words_text(argv)),
     )
+
+
+def _without_run_choice(words: Sequence[str]) -> list[str]:
+    return [word for word in words if not _RUN_CHOICE.fullmatch(word)]
 
 
 def _user_config(found: argparse.Namespace, argv: Sequence[str]) -> UserConfig | None:
@@ -415,6 +439,11 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
         given = {f"launch.{name}": one for name, one in nodes.items()}
     if found.attach:
         given["launch.attach"] = Given("--attach", "true")
+    chosen = [name for name in ("new", "continue") if getattr(found, name)]
+    if len(chosen) > 1:
+        raise UsageError("--new starts a run and --continue continues one: leave one of them out")
+    if chosen:
+        given["launch.run"] = Given(f"--{chosen[0]}", chosen[0])
     for name, key, least in (
         ("spares", "launch.spares", 0),
         ("replica_groups", "fleet.groups", 1),

@@ -22,6 +22,7 @@ from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import (
     SECRET_VARIABLE,
+    TypedCommand,
     default_run_dir,
     inherited_environment,
     rack_from_environment,
@@ -29,7 +30,9 @@ from ftrain.comms.environment import (
     verify_plan,
 )
 from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.handoff import launch_handoff, run_handoff
+from ftrain.comms.generated import command_digests
 from ftrain.comms.host.host_memory import available_memory_bytes
 from ftrain.comms.job import JobSpec, job_file_name, write_job
 from ftrain.comms.monitoring.events import EventLog
@@ -96,11 +99,13 @@ from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED
+from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand
 from ftrain.snapshot.memory import in_words
 
 _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a fork server with torch in it
 _RANK_BYTES = 16 * 1024 * 1024  # a lower bound: a forked rank shares most of its pages
 _LOOPBACK = LaunchConfig().bind
+_BY_HAND_S = 5.0  # to record that the user has stopped the run
 
 
 def launch(tokens: Sequence[str]) -> int:
@@ -178,6 +183,7 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     _check_fault_targets(config)
     check_host(config.faults.schedule, settings)
     _check_spares(settings)
+    _check_new(settings)
     check_interfaces(config.snapshot.interfaces)
     _check_room(settings, max(1, config.fleet.groups))
     if not config.fleet.directory:  # else the fleet's launch has warned
@@ -471,6 +477,10 @@ async def _run(
         supervisor = JobSupervisor(job, path, directory, console, listener, scheduled)
         code = await supervisor.run(metrics)
     durable = job.config.checkpoint
+    if supervisor.interrupted:
+        record = partial(stopped_by_hand, Path(durable.dir), supervisor.launch, job.command.digests)
+        with suppress(TimeoutError):  # the file system has stalled, and the user wants to leave
+            await asyncio.wait_for(off_loop(record), _BY_HAND_S)
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
     if durable.remote and durable.remote_end_s > 0 and ended and code not in (USAGE, EXIT_FORCED):
         await _upload_last(job, supervisor.launch, leads=supervisor.led_last)
@@ -567,6 +577,14 @@ def _check_spares(settings: LaunchConfig) -> None:
         raise UsageError(
             f"--spares {settings.spares} on one node has nothing to spare: say with --local-nodes"
             " or --nnodes on how many nodes the ranks run"
+        )
+
+
+def _check_new(settings: LaunchConfig) -> None:
+    if settings.run == "new" and settings.resume_from:
+        raise UsageError(
+            "--new can't tell which of the files of --resume-from are an earlier run's: move them"
+            " away or give the script another folder, and leave --new out"
         )
 
 
@@ -705,7 +723,14 @@ def _job(
         script_digest=script.digest,
         coordinator=coordinator,
         front_pid=0,  # said by the process that will be it
+        command=_typed_command(request, config),
     )
+
+
+def _typed_command(request: LaunchRequest, config: FtrainConfig) -> TypedCommand:
+    """A fleet's own groups have a command line that the user has never seen."""
+    typed = TypedCommand() if config.fleet.directory else request.typed
+    return dataclasses.replace(typed, digests=command_digests(request.argv[1:]))
 
 
 def _joining(config: FtrainConfig, script: Script) -> FleetConfig:

@@ -17,6 +17,7 @@ from ftrain.comms.environment import RankEnvironment, rank_environment, set_vari
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.handoff import SPARE_POLL_S
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.comms.protocol.messages import ChoiceReport
 from ftrain.comms.transport.local import LocalSocket, close_all, connect_local
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.protocol.audit import Verdict
@@ -68,6 +69,14 @@ class RankDataset:
     """The rank has told the user that its data is not the saved run's."""
 
     text: str
+
+
+@dataclass(frozen=True, slots=True)
+class RankChoice:
+    """The rank has told the user which run it has got."""
+
+    text: str
+    choice: ChoiceReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +134,7 @@ class NextGeneration:
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
 wire.register(RankDataset, RankLearning, RankWarm, WarmUpOutdated, WarmRankFailed)
-wire.register(RankCannotRestart, RankResized)
+wire.register(RankCannotRestart, RankResized, RankChoice)
 
 
 class AgentLink:
@@ -176,6 +185,10 @@ class AgentLink:
     def report_dataset(self, text: str) -> None:
         """Log, through the agent, that the data is not the saved run's."""
         self._send(RankDataset(text))
+
+    def report_choice(self, text: str, choice: ChoiceReport) -> None:
+        """Log, through the agent, which run the rank has got."""
+        self._send(RankChoice(text, choice))
 
     def report_resize(self, text: str, effect: ResizeEffect) -> None:
         """Tell the coordinator, through the agent, what a resize has done to the updates."""

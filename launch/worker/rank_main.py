@@ -41,7 +41,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.files.disk_faults import obey_disk_faults
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.error_classes import ErrorClass, classify, classify_exception
-from ftrain.comms.protocol.messages import FailedUpdate
+from ftrain.comms.protocol.messages import FailedUpdate, StartRequest
 from ftrain.launch.common.command_channel import LOCAL_RANK
 from ftrain.launch.common.own_checkpoints import require_same_files, resume_arguments
 from ftrain.launch.common.shared_segments import mark_segments
@@ -255,6 +255,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     more = {"step": step, "origin": origin, "update": msgspec.to_builtins(update)}
     if kind == "exception":
         more["restarts"] = restarts_worth_trying(error)
+    elif isinstance(error, NewStartError):
+        more["request"] = msgspec.to_builtins(error.request)
     if not _write_record(error_file, head, kind, text, **more):
         sys.stderr.write(text)  # better twice on the terminal than nowhere
 
@@ -332,6 +334,7 @@ class RankError:
     origin: bool = False  # likewise
     update: FailedUpdate | None = None  # likewise
     restarts_max: int | None = None  # likewise
+    request: StartRequest | None = None  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -352,6 +355,7 @@ def read_error_file(path: str) -> RankError:
             bool(extra.get("origin")),
             msgspec.convert(extra.get("update"), FailedUpdate | None),
             msgspec.convert(extra.get("restarts"), int | None),
+            msgspec.convert(extra.get("request"), StartRequest | None),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

@@ -122,8 +122,6 @@ class Generation:
                 run.training.all_ranks_loaded()
         self.page[Word.STEP_OFFSET] = run.step_offset
         self.page[Word.COMPLETE] = small is not None and run.finished
-        if self.follows_plan and not run.finished:
-            self.page[Word.RESUMED] = run.step_offset + 1
         if run.step_offset or run.inherited_step >= 0 or run.sizes.size.resized:
             self.report_limit(run.total_steps or 0)
         return small

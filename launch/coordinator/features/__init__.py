@@ -35,6 +35,7 @@ Acting on trouble:
 Telling the user:
 
 - ``launch_start.py``: says what the launch starts from.
+- ``run_choice.py``: follows the ranks' choice of the run to continue.
 - ``launch_end.py``: ends the launch, with its last line and summary.
 - ``incidents.py``: records each incident and resume.
 - ``failed_starts.py``: reports starts that failed.

@@ -12,7 +12,7 @@ from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
 from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
-from ftrain.launch.coordinator.last_line import last_line, log_note
+from ftrain.launch.coordinator.last_line import last_line, left_behind_note, log_note
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.launch.reporting.trainers import trainer_at, trainers_of
 from ftrain.recovery.protocol.membership.effects import EndJob
@@ -62,6 +62,7 @@ class LaunchEnd(JobFeature):
             unsound=job.features[ReplicaRepair].note_on(hard.durable),
         )
         text += log_note(job.spec, end, job.features[FirstCause].newest_failures)
+        text += left_behind_note(job.log.summary)
         summary = self._summary()
         if code != EXIT_FORCED and (lost := await job.directories.end_text(hard.durable)):
             # After EXIT_SAVED a scheduler would run the job again, although it can't resume.

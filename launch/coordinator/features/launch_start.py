@@ -23,6 +23,8 @@ class LaunchStart(JobFeature):
         start = begins(formation.restore, job.state.recovery.state.published)
         if formation.own_checkpoint is not None and formation.restore.version is None:
             start = "starts from the script's own checkpoint"
+        elif job.spec.config.launch.run == "continue" and formation.restore.version is None:
+            start = f"--continue has found no saved run, so this one {start}"
         job.log.announce(Notice("info", f"ftrain: run directory {job.spec.run_dir}; {start}", {}))
         job.features[JobInterval].give_advice()
 

@@ -29,6 +29,7 @@ from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.features.restart_obstacles import RestartObstacles
 from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.rewinds import RewindCheckpoints
+from ftrain.launch.coordinator.features.run_choice import RunChoice
 from ftrain.launch.coordinator.features.save_requests import SaveRequests
 from ftrain.launch.coordinator.features.stalls import Stalls
 from ftrain.launch.coordinator.features.state_disk import StateDisk
@@ -64,6 +65,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     JobHardware,
     # Advice follows the launch's first line.
     LaunchStart,
+    RunChoice,
     GraceCheck,
     JobInterval,
     # The job's protection.  A lapse is a sign of trouble, which the failure rate counts.

@@ -15,6 +15,7 @@ from ftrain.comms.protocol.messages import (
     OwnCheckpoint,
     RankFailure,
     ScriptStart,
+    StartRequest,
     VersionId,
 )
 from ftrain.recovery.protocol.membership.effects import Incident
@@ -26,7 +27,7 @@ from ftrain.recovery.protocol.membership.script_progress import ScriptProgress, 
 EXIT_FAILED = 1
 EXIT_SAVED = 75  # EX_TEMPFAIL: saved, run me again
 EXIT_FORCED = 130
-_NEW_STARTS_MAX = 2  # in a launch; a further one counts as a failure
+_NEW_STARTS_MAX = 3  # in a launch; a further one counts as a failure
 _HANG_KINDS = (FailureKind.GIL, FailureKind.STALL, FailureKind.DESYNC)
 _BUG_KINDS = (FailureKind.EXCEPTION, FailureKind.EXIT, FailureKind.CUDA_OOM, FailureKind.DESYNC)
 
@@ -94,6 +95,7 @@ class MembershipHard:
     formations: int = 0  # made so far
     rollbacks: int = 0  # of those, in place
     new_starts: int = 0  # of those, because the ranks have asked for it
+    start_request: StartRequest | None = None  # the newest that came with one of those
     base: VersionId | None = None  # newest committed when `epoch` was granted
     failures_in_row: int = 0  # at one step, or with no newly committed version in between
     failed_at: int = -1  # highest boundary that any rank had come to at the newest one
@@ -203,7 +205,9 @@ def grant_new_start(
     only_that = len(telling.failures) == len(asking) and not telling.losses().nodes
     if not (asking and only_that) or hard.ending or hard.new_starts >= _NEW_STARTS_MAX:
         return hard, ""
-    return replace(end_on_purpose(hard, committed), new_starts=hard.new_starts + 1), asking[0].cause
+    request = next((one.request for one in asking if one.request), hard.start_request)
+    granted = replace(hard, new_starts=hard.new_starts + 1, start_request=request)
+    return end_on_purpose(granted, committed), asking[0].cause
 
 
 def follow_ruling(hard: MembershipHard, ruling: Ruling) -> MembershipHard:

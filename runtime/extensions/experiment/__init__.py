@@ -15,6 +15,7 @@ Choosing the state:
 - ``ownership.py``: gives a Session or trainer its own saved state, or none.
 - ``observer.py``: hands the run over from one trainer to the next.
 - ``program.py``: the trainers that this process has run so far.
+- ``new_runs.py``: the runs that a launch with ``--new`` still continues.
 - ``records.py``: the records of all trainers so far, which each snapshot holds.
 
 Describing what is trained:

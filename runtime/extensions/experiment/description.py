@@ -24,11 +24,11 @@ import xxhash
 from torch.utils.data import Dataset, Sampler
 
 from ftrain.comms.environment import variable
+from ftrain.comms.generated import without_times
 from ftrain.runtime.extensions.checks.unsaved.influence import is_near_now
 from ftrain.runtime.extensions.checks.unsaved.program import words
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
 from ftrain.runtime.extensions.experiment.harmless import is_harmless
-from ftrain.runtime.extensions.experiment.place import without_generated
 from ftrain.runtime.extensions.experiment.source import Code, Read, code_of
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.values.objects import (
@@ -222,7 +222,7 @@ class Description:
             return UNKNOWN if re.sub(r"\D", "", text) == time.strftime("%Y%m%d") else text
         if self._output and "/" in text and f"{os.path.abspath(text)}/".startswith(self._inside):
             return UNKNOWN
-        text = without_generated(_without_host(text))
+        text = without_times(_without_host(text))
         if text.startswith("/") and text.isprintable() and " " not in text:
             return text
         return ascii(text) if self.shows_text and len(text) <= _SHOWN_MAX else _digest([text])

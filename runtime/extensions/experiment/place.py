@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import dis
 import os
-import re
 import sys
-import tempfile
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -18,6 +16,7 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from ftrain.comms.generated import without_times
 from ftrain.runtime.extensions.experiment.records import Identity
 from ftrain.runtime.state.loop_variables import local_variables
 from ftrain.runtime.state.values.objects import is_outside_site_packages
@@ -25,13 +24,6 @@ from ftrain.runtime.state.values.objects import is_outside_site_packages
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
     *("config.dump_folder", "output_dir"),
-)
-# Dates and times, Unix times, random identifiers, and the version numbers in front of a date.
-_GENERATED = re.compile(
-    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)"
-    r"([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
-    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<!\d)(?<!\d\.)1\d{9}(\.\d+|\d{3,9})?(?!\d)"
-    r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
 )
 _TARGET_OPCODES = ("UNPACK_SEQUENCE", "UNPACK_EX", "EXTENDED_ARG", "NOT_TAKEN", "STORE_")
 _ITEMS_MAX, _DEPTH_MAX, _CHARACTERS_MAX = 32, 3, 60
@@ -87,7 +79,7 @@ def _text(value: Any, depth: int) -> str:
     if isinstance(value, int | float | np.number):
         return str(value)
     if isinstance(value, str | os.PathLike):
-        return without_generated(text if (text := str(value)).isprintable() else ascii(text))
+        return without_times(text if (text := str(value)).isprintable() else ascii(text))
     if depth >= _DEPTH_MAX:
         return ""
     if isinstance(value, Mapping):
@@ -98,12 +90,6 @@ def _text(value: Any, depth: int) -> str:
         inner = ", ".join(filter(None, (_text(one, depth + 1) for one in value)))
         return inner and f"({inner})"
     return ""
-
-
-def without_generated(text: str) -> str:
-    """``text`` with ``*`` for what a program makes anew in each start, such as a time stamp."""
-    temporary = re.escape(tempfile.gettempdir())
-    return _GENERATED.sub("*", re.sub(rf"({temporary}/tmp)\w{{8}}\b", r"\1*", text))
 
 
 def output_of(trainer: object) -> str:
@@ -124,7 +110,7 @@ def is_same_output(saved: Identity, now: Identity) -> bool:
         old, new = (os.path.relpath(one.output, one.directory) for one in (saved, now))
         pairs.append((old, new))  # the same relative path, from another working directory
     if not (saved.output and now.output) or any(
-        without_generated(old) == without_generated(new) for old, new in pairs
+        without_times(old) == without_times(new) for old, new in pairs
     ):
         return True
     moved = "://" not in saved.output and not os.path.exists(os.path.dirname(saved.output))

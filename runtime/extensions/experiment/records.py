@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from ftrain.comms.environment import TypedCommand
 from ftrain.comms.files.atomic_file import write_atomically
 
 FILE = "trainers.json"
@@ -63,6 +64,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     # The saved values that it has trained on with, where the configuration has other ones.
     in_effect: dict[str, str] = {}
     accepted: tuple[str, ...] = ()  # digests of other initial weights that it has resumed over
+    command: TypedCommand = TypedCommand()  # with which it has trained last
+    run_seed: int = 0  # from which the launcher has seeded its script; 0: not known
+    # If it was begun with --new: its token, and that command's digests.  See ``new_runs.py``.
+    token: str = ""
+    begun_by: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:

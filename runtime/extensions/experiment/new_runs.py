@@ -1,0 +1,69 @@
+"""Which runs a launch with ``--new`` still continues.  Importing this loads no torch.
+
+A run that was begun with ``--new`` has a random *token* in the records of all its trainers.  A file
+of that name in the checkpoint directory says how the run's newest launch has ended.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from enum import StrEnum
+from pathlib import Path
+
+from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.generated import is_same_command
+from ftrain.runtime.extensions.experiment.records import Record, read_trainers
+
+
+class RunEnd(StrEnum):
+    """The content of a token's file."""
+
+    UNKNOWN = ""  # there is no file, as on a new machine that has downloaded the checkpoint
+    NOT_YET = "not yet"
+    SCRIPT_ENDED = "script ended"  # with exit code 0
+    BY_HAND = "stopped by hand"
+
+
+def open_token(records: Sequence[Record], command: Collection[str], directory: Path) -> str:
+    """The token of the unfinished run that ``command`` has begun with ``--new``; "" if none.
+
+    A run is unfinished until its script has ended too, so that a retry does not train again.
+    """
+    begun = [one for one in records if one.token and is_same_command(one.begun_by, command)]
+    if not begun:
+        return ""
+    newest = begun[-1]
+    end = read_end(directory, newest.token)
+    is_finished = newest.ended and end is not RunEnd.NOT_YET
+    return "" if is_finished or end is RunEnd.BY_HAND else newest.token
+
+
+def read_end(directory: Path, token: str) -> RunEnd:
+    """How the newest launch of the run with this ``token`` has ended."""
+    try:
+        return RunEnd(_path(directory, token).read_text())
+    except (OSError, ValueError):
+        return RunEnd.UNKNOWN
+
+
+def write_end(directory: Path, token: str, end: RunEnd) -> None:
+    """Record it, if the run has a ``token``.  A failed checkpoint reports a full disk."""
+    if not token:
+        return
+    path = _path(directory, token)
+    with suppress(OSError):
+        # Several hosts may write at once.
+        write_atomically(path, end.encode(), path.with_suffix(f".{os.urandom(4).hex()}"))
+
+
+def stopped_by_hand(directory: Path, launch: str, command: Collection[str]) -> None:
+    """The user has stopped this ``launch``, perhaps before its ranks had chosen a run."""
+    for record in read_trainers(directory):
+        if record.launch == launch or is_same_command(record.begun_by, command):
+            write_end(directory, record.token, RunEnd.BY_HAND)
+
+
+def _path(directory: Path, token: str) -> Path:
+    return directory / f"{token}.new-run"
