@@ -33,6 +33,7 @@ Resizing:
 Telling the user:
 
 - ``dataset_summary.py``: a cheap summary of the datasets, which shows that they have changed.
+- ``content.py``: a digest of all that the datasets hold, for a finished run that is launched again.
 - ``dataset_watch.py``: reports changed data at a resume, or starts the data again.
 - ``notices.py``, ``repeats.py``: warnings about slow or inexact resumes, and repeated samples.
 """
