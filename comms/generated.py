@@ -11,10 +11,12 @@ from ftrain.comms.environment import variable
 
 MASK = "*"
 # Dates and times, Unix times, random identifiers, and the version numbers in front of a date.
+# A round number, such as 1500000000 tokens, is none of these.
 _TIMES = re.compile(
-    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)"
+    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?(?!00)[01]\d[-_.]?(?!00)[0-3]\d)"
     r"([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
-    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<!\d)(?<!\d\.)1\d{9}(\.\d+|\d{3,9})?(?!\d)"
+    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d"
+    r"|(?<!\d)(?<!\d\.)1(?!\d{4}0{5})\d{9}(\.\d+|\d{3,9})?(?!\d)"
     r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
 )
 # An array's task index is left out on purpose: it tells experiments apart.
@@ -23,7 +25,11 @@ _JOB_ID_VARIABLES = (
     *("PBS_JOBID", "LSB_JOBID", "JOB_ID", "AWS_BATCH_JOB_ID"),
 )
 # A script's option that says where this launch runs, as in `--master_addr node7`.
-_ADDRESS = re.compile(r"(?<![^\0])(-*(?:[\w.-]*[_.-])?(?:host|port|addr|rank))[=\0][^\0]*")
+# Any other rank may be LoRA's.
+_ADDRESS = re.compile(
+    r"(?<![^\0])(-*(?:[\w.-]*[_.-])?(?:host|port|addr|(?:node|machine|local|global)[_-]rank))"
+    r"[=\0][^\0]*"
+)
 
 
 def job_ids() -> tuple[str, ...]:
@@ -61,13 +67,24 @@ def command_digests(arguments: Sequence[str]) -> tuple[str, str]:
 
     The first has no job ids.  The second keeps them, since a setting may happen to equal one.
     """
-    text = without_times(_ADDRESS.sub(r"\1", "\0".join(arguments)))
+    text = _lasting_text(arguments)
     return _digest(without_job_ids(text, job_ids())), _digest(text)
 
 
 def is_same_command(first: Collection[str], second: Collection[str]) -> bool:
     """Whether two results of :func:`command_digests` are of the same arguments."""
     return not set(first).isdisjoint(second)
+
+
+def is_same_text(before: Sequence[str], now: Sequence[str]) -> bool:
+    """:func:`is_same_command` for the arguments of an earlier job, whose ids are not known."""
+    # differs_by_job_id() marks the ids with the character that separates the arguments.
+    old, new = (_lasting_text(one).replace("\0", "\n") for one in (before, now))
+    return old == new or differs_by_job_id(old, new, job_ids())
+
+
+def _lasting_text(arguments: Sequence[str]) -> str:
+    return without_times(_ADDRESS.sub(r"\1", "\0".join(arguments)))
 
 
 def _digest(text: str) -> str:
