@@ -17,38 +17,71 @@ from ftrain.comms.errors import RunDirectoryError
 
 _LOCK = "lock"
 _NO_LOCKS = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP})
+_PID_BYTES = 32  # what earlier releases read of a lock file; the holder's note follows
+_NOTE_BYTES_MAX = 4096
 
 
-def hold(path: Path, what: str, instead: str) -> int:
+class InUseError(RunDirectoryError):
+    """Another process holds the lock file at ``path``."""
+
+    path: Path
+    fact: str  # the message without its advice
+    note: bytes  # what the holder has given to :func:`hold`
+
+
+def hold(path: Path, what: str, instead: str, note: bytes = b"") -> int:
     """Hold the file at ``path`` until the descriptor that this returns is closed.
 
-    A process that is forked meanwhile holds it too, unless it closes its copy.
+    A process that is forked meanwhile holds it too, unless it closes its copy.  Those who are
+    refused get the ``note``.
 
     Raises:
-        RunDirectoryError: another process holds it; ``what`` is in use, and ``instead`` says what
-            to do other than wait.
+        InUseError: another process holds it; ``what`` is in use, and ``instead`` says what to do
+            other than wait.
         OSError: the file can't be made.
     """
-    try:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    except PermissionError:  # another user's: to lock it, reading is enough
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    fd = _open(path)
     try:
         if not _lock(fd) and _is_open_in_holder(fd):
             raise BlockingIOError
     except BlockingIOError:
-        holder = os.pread(fd, 32, 0).decode(errors="replace").strip() or "not known yet"
+        content = os.pread(fd, _PID_BYTES + _NOTE_BYTES_MAX, 0)
         os.close(fd)
-        raise RunDirectoryError(
-            f"{what} is in use by another process (pid {holder}): wait for it, or {instead}"
-        ) from None
+        holder = content[:_PID_BYTES].decode(errors="replace").strip() or "not known yet"
+        fact = f"{what} is in use by another process (pid {holder})"
+        error = InUseError(f"{fact}: wait for it, or {instead}")
+        error.path = path
+        error.fact = fact
+        error.note = content[_PID_BYTES:]
+        raise error from None
     except OSError:
         os.close(fd)
         raise
     with suppress(OSError):  # only to be told to others; a full disk may not take it
         os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        pid = f"{os.getpid()}\n".encode()
+        os.pwrite(fd, pid.ljust(_PID_BYTES) + note if note else pid, 0)
+        if note:
+            os.fsync(fd)  # for other hosts: the file stays open
     return fd
+
+
+@contextmanager
+def in_turn(path: Path) -> Iterator[None]:
+    """Wait until no other process is in such a block.  Raises OSError, also without file locks."""
+    fd = _open(path)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(fd)
+
+
+def _open(path: Path) -> int:
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    except PermissionError:  # another user's: to lock it, reading is enough
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
 
 def is_locked(fd: int) -> bool:
@@ -73,7 +106,7 @@ def _lock(fd: int) -> bool:
 def _is_open_in_holder(fd: int) -> bool:
     """Whether the process that the file names runs on this host and has the file open."""
     with suppress(OSError, ValueError):
-        pid, name = int(os.pread(fd, 32, 0)), os.readlink(f"/proc/self/fd/{fd}")
+        pid, name = int(os.pread(fd, _PID_BYTES, 0)), os.readlink(f"/proc/self/fd/{fd}")
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):  # closed meanwhile
                 if (pid, link.name) != (os.getpid(), str(fd)) and os.readlink(link) == name:

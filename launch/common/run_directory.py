@@ -75,7 +75,7 @@ class RunDirectory:
         try:
             _write(self.path, self.record)
         except OSError as error:
-            raise _unusable(self.path, error) from None
+            raise unusable(self.path, error) from None
 
     def close(self) -> None:
         """Let another launch use the directory."""
@@ -92,12 +92,14 @@ def open_run_directory(
     node_rank: int = 0,
     rdzv_id: str = "",
     first: bool | None = None,
+    lock_note: bytes = b"",
 ) -> RunDirectory:
     """Make or take over a run directory.
 
     ``run.json`` is the ``first`` host's, by default node 0's.  Other hosts may share the directory,
     and neither read nor change it. What it guards is compared when they join the coordinator.
-    ``rdzv_id`` names a new run that has no ``run_id``, and need not match a stored one.
+    ``rdzv_id`` names a new run that has no ``run_id``, and need not match a stored one.  A launch
+    that is refused meanwhile gets the ``lock_note``.
 
     Raises :class:`RunDirectoryError` when it can't be written, when a live launch uses it, or when
     it belongs to another script, world size or run id. An edited script is only noted.
@@ -119,7 +121,7 @@ def open_run_directory(
         (path / "state").mkdir(exist_ok=True)
         name = f"lock-{node_rank}" if node_rank else "lock"
         what = f"the run directory {path}"
-        lock_fd = hold(path / name, what, "choose another with --run-dir")
+        lock_fd = hold(path / name, what, "choose another with --run-dir", lock_note)
         owner = node_rank == 0 if first is None else first
         found = _read(path) if owner else None
         record, notes = _settle(path, found, script, world_size, run_id, rdzv_id)
@@ -133,7 +135,7 @@ def open_run_directory(
             os.close(lock_fd)
         if isinstance(error, RunDirectoryError):
             raise
-        raise _unusable(path, error) from None
+        raise unusable(path, error) from None
     return RunDirectory(path, record, notes, lock_fd)
 
 
@@ -216,7 +218,8 @@ def _write(path: Path, record: RunRecord) -> None:
     write_synced(path / "run.json", msgspec.json.format(msgspec.json.encode(record)))
 
 
-def _unusable(path: Path, error: OSError) -> RunDirectoryError:
+def unusable(path: Path, error: OSError) -> RunDirectoryError:
+    """The error for a run directory that can't be written."""
     return RunDirectoryError(
         f"the run directory {path} can't be written ({error.strerror}): choose another with"
         " --run-dir"

@@ -11,6 +11,7 @@ Starting:
 - ``start.py``: validates the request, opens the run directory and starts the supervisor.
 - ``options.py``: parses the command line.
 - ``torchrun_options.py``: translates torchrun's options and variables to configuration keys.
+- ``own_directory.py``: chooses the run directory, and another one if the default is in use.
 - ``cores.py``: warns of a launch that has fewer cores than ranks.
 - ``scratch.py``: prepares test launches that leave the user's real run alone.
 

@@ -23,7 +23,6 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import (
     SECRET_VARIABLE,
     TypedCommand,
-    default_run_dir,
     inherited_environment,
     rack_from_environment,
     secret_from_environment,
@@ -89,6 +88,7 @@ from ftrain.launch.supervisor.found_job import (
 from ftrain.launch.supervisor.metrics import metrics_listener
 from ftrain.launch.supervisor.notifying import configured_receivers, notifications, report_nothing
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
+from ftrain.launch.supervisor.own_directory import DirectoryChoice
 from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
@@ -194,24 +194,25 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     virtual_device(settings, settings.nproc_per_node - 1)  # raises if there are too few GPUs
     for number in request.stop_signals:  # not as SIGTERM, which may only drain this node
         signal.signal(number, lambda *_: signal.raise_signal(signal.SIGUSR1))
+    choice = DirectoryChoice(request, config, script)
     if config.fleet.groups:
         from ftrain.launch.supervisor.fleet import launch_fleet
 
         with _printer(config.events) as say:
             for note in request.notes:
                 say(note)
-        return launch_fleet(request, config, script)
+        with choice.explained():
+            return launch_fleet(request, config, script)
     if config.store.endpoints and config.fleet.coordinator:
         raise UsageError(
             "store=etcd takes no --join: say --replica-groups N in every launch, with fleet.group=K"
             " where others have the numbers below K"
         )
-    run_dir = _run_directory(config, script)
-    scheduled = SchedulerJob(config, run_dir, request.argv, script.digest)
+    scheduled = SchedulerJob(config, choice.expected(), request.argv, script.digest)
     try:
         scheduled.raise_if_ended()
-        with ExitStack() as stack:
-            return _launch_job(request, config, script, world_size, scheduled, stack)
+        with choice.explained(), ExitStack() as stack:
+            return _launch_job(request, config, script, world_size, choice, scheduled, stack)
     except RunEndedError as ended:
         return _leave_late(scheduled, ended.end, config)
 
@@ -231,11 +232,12 @@ def _launch_job(
     config: FtrainConfig,
     script: Script,
     world_size: int,
+    choice: DirectoryChoice,
     scheduled: SchedulerJob,
     stack: ExitStack,
 ) -> int:
     settings, notes = config.launch, [*request.notes, *_accumulation_notes(config.launch)]
-    run_dir, secret = _run_directory(config, script), secret_from_environment()
+    run_dir, secret = choice.expected(), secret_from_environment()
     etcd = None
     if settings.nnodes > 1 and not settings.local_nodes:
         if config.store.endpoints:
@@ -250,16 +252,18 @@ def _launch_job(
         place = HostPlace(0, settings.run_id, listening, first=True)
     if (listener := place.listener) is not None:
         stack.callback(listener.close)
-    directory = open_run_directory(
-        run_dir,
-        script,
+    opener = partial(
+        open_run_directory,
+        script=script,
         world_size=world_size,
         run_id=place.run_id,
         node_rank=config.launch.node_rank,
         rdzv_id=settings.rdzv_id,
         first=place.first if etcd else None,
     )
+    directory = choice.open(opener)
     stack.callback(directory.close)
+    scheduled = SchedulerJob(config, directory.path, request.argv, script.digest)
     if place.first:
         _open_checkpoints(config, directory)
     job = _job(request, script, config, directory, secret or secrets.token_hex(32), listener)
@@ -519,15 +523,6 @@ async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:
 
 def _hosts(settings: LaunchConfig) -> int:
     return 1 if settings.local_nodes else settings.nnodes + settings.spares
-
-
-def _run_directory(config: FtrainConfig, script: Script) -> Path:
-    """The configured run directory, or the default.  A group that joins a fleet gets a ``group-K``
-    folder like the fleet's own groups, so that launches on one machine don't collide."""
-    if config.launch.run_dir:
-        return Path(config.launch.run_dir)
-    default = Path(default_run_dir(script.stem))
-    return default / f"group-{config.fleet.group}" if config.fleet.coordinator else default
 
 
 async def _fetch(config: FtrainConfig, directory: RunDirectory) -> None:
