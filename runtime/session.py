@@ -107,7 +107,7 @@ class Session:
         batch_policy: for a step in which a group is lost.  "rescale": average over the others;
             "drop": discard the step; "constant": the others take over its batches.
         override_hyperparameters: on a resume, use the optimizer and scheduler settings that were
-            changed in the script.  By default the saved ones are restored, with a warning.
+            changed in the script.  By default such a launch is refused.
         config: settings for a run without ``ftrain launch``: the path of a YAML file, a mapping,
             or a list of overrides.  An object with ``state_dict`` is one of ``objects`` instead.
         objects: anything else with state, by name; modules (an EMA copy) are treated as models.
@@ -165,7 +165,7 @@ class Session:
             _others(models, others),
             environment.rank,
             environment.world_size,
-            override_hyperparameters=override_hyperparameters or saving.override_hyperparameters,
+            override_hyperparameters=override_hyperparameters or _overrides(environment),
         )
         rank, world_size = training.data_place
         if stage is not None:  # the stages of a replica read the same data
@@ -253,6 +253,7 @@ class Session:
             raise SessionError("session.epochs() needs a number of epochs, or total_steps")
         if count is not None and (not hasattr(count, "__index__") or count < 0):
             raise SessionError(f"session.epochs({count!r}): give a whole number, 0 or more")
+        self._run.training.owner.epochs = None if count is None else float(count)
         self._epochs = EpochLoop(self._lifecycle, count, self._end)
         try:
             for epoch in self._epochs:
@@ -673,16 +674,15 @@ def checkpoint_directory(environment: RankEnvironment) -> str:
 
 
 def _note_start(environment: RankEnvironment, run: RunState) -> None:
-    """Warn of a stream that restarts reread; without a launcher, report a complete run too."""
+    """Warn of a stream that restarts reread."""
     if environment.rank == 0 and run.data.rereads_stream:
         note(stream_notice(run.data.data))
-    is_complete = 0 < (run.total_steps or 0) <= run.step and not run.training.owner.is_trainer
-    if is_complete and environment.context is None and environment.rank == 0:
-        key = "checkpoint.dir" if environment.config.checkpoint.dir else "launch.run_dir"
-        note(
-            f"already complete at step {run.step} (total_steps), so no step is left to train; to"
-            f' start a new run, give another directory: Session(config=["{key}=DIR"])'
-        )
+
+
+def _overrides(environment: RankEnvironment) -> bool:
+    """Whether the launch asks for the script's hyperparameters instead of the saved ones."""
+    config = environment.config
+    return config.checkpoint.override_hyperparameters or config.launch.run == "continue"
 
 
 def _named_tensors(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:

@@ -203,6 +203,11 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.donors": ("runtime.step.restore.peers",),
     "runtime.entry": ("runtime.base.rank_process",),
     "runtime.extensions.checks.unsaved.changes": ("runtime.state.values.samples",),
+    "runtime.extensions.experiment.place": ("comms.generated", "_compat.experiments"),
+    "runtime.extensions.experiment.rules": (
+        "runtime.extensions.experiment.facts",
+        "_compat.experiments",
+    ),
     "runtime.file_restore": ("runtime.step.restore.from_files",),
     "runtime.framework_packages": (),
     "runtime.group": ("runtime.state.sharding", "runtime.base.process_group"),
@@ -282,4 +287,5 @@ RENAMED: dict[str, str] = {
     "seize_node": "freeze_node",
     "sentence": "translate_error",
     "take_seats": "assign_node_ranks",
+    "without_generated": "without_times",
 }

@@ -7,7 +7,7 @@ import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import dropwhile
 from pathlib import Path
@@ -43,7 +43,11 @@ def show_once(text: str) -> None:
 
     If one process has the same message again, its cause has returned, and it is shown again.
     """
-    if _is_first(text):
+    if not _is_first(text):
+        return
+    # A progress bar has left the cursor in its line.
+    bars = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
+    with bars.external_write_mode(sys.stderr, nolock=True) if bars else nullcontext():
         sys.stderr.write(f"ftrain: {text}\n")
 
 

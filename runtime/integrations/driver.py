@@ -45,6 +45,7 @@ from ftrain.runtime.state.data.dataset_watch import difference
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
+from ftrain.runtime.state.values.objects import packages_of
 from ftrain.runtime.step.accumulation import accumulation_of
 from ftrain.runtime.step.epochs import Rewind
 from ftrain.runtime.step.lifecycle import StepLifecycle
@@ -174,6 +175,7 @@ class StepDriver:
         """The program calls its training method or function."""
         self.call = call = TrainerCall(name, loop_variables(), output_of(trainer))
         call.parts = trainer_settings.parts_of(trainer)
+        call.packages = packages_of(type(trainer))
         call.overrides = bool(self.arguments["override_hyperparameters"])
         call.overrides |= self.environment.config.checkpoint.override_hyperparameters
 
@@ -404,10 +406,10 @@ class StepDriver:
         change = difference(self.saved.get("dataset", {}), self._dataset)
         if complete:
             self._experiment.check_late(change)
-            if not self._experiment.only_restores:
-                record, step = self._experiment.record, self.lifecycle.run.step
-                where = record.at(step) if record.first_step else f"step {step}"
-                self.lifecycle.warn(f"training has already ended, at {where}")
+            choice = self._experiment.choice
+            if not (choice and choice.finished and choice.text):
+                step = self.lifecycle.run.own_step
+                self.lifecycle.warn(f"training has already ended, at step {step}")
         else:
             assert self.position is not None
             summaries = self.saved.get("dataset", {}), self._dataset
@@ -668,11 +670,11 @@ class StepDriver:
             return
         self._proceed()
         if self._step_done and not step_complete:
-            kept = lifecycle.generation.page[Word.KEPT_STEP]
+            kept = max(0, lifecycle.generation.page[Word.KEPT_STEP] - lifecycle.run.step_offset)
             lifecycle.warn(
-                f"a hook has exited in the middle of step {lifecycle.run.step}, after its update, "
-                f"so the run is saved at step {kept}: to save all steps, exit at the end of a "
-                "step, or set the trainer's stop flag"
+                f"a hook has exited in the middle of step {lifecycle.run.own_step}, after its "
+                f"update, so the run is saved at step {kept}: to save all steps, exit at the end "
+                "of a step, or set the trainer's stop flag"
             )
         else:
             if epoch_done and lifecycle.updated:  # without limits, any launch continues the run

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ftrain.checkpoint.tensors import StateTensor
+from ftrain.comms.errors import StateError
+from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 
@@ -20,6 +22,7 @@ class Owner:
     reads_plan = True  # False: this process has replaced the snapshot that its restore plan names
     is_trainer = False
     skips_loop = False  # the script closes its Session without having entered a loop
+    epochs: float | None = None  # the number that the script has passed to Session.epochs()
 
     def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
         """Whether to restore this state; the same on all ranks.  Raises StateError to refuse it."""
@@ -28,6 +31,14 @@ class Owner:
     def restore_own(self, progress: RestoreProgress) -> dict[str, Any] | None:
         """The run's newest state was not restored: restore another one, or return None."""
         return None
+
+    def restore_failed(self, error: StateError) -> str:
+        """The saved state does not fit the script: return the message for ``error``."""
+        return str(error)
+
+    def say(self, text: str) -> None:
+        """Show a message about the restored state, once it is known to be used."""
+        show_once(text)
 
     def opened(self) -> None:
         """The state is loaded, if there is any."""

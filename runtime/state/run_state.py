@@ -77,6 +77,7 @@ class RunState:
         self.step = 0  # of the run, in which each of a program's trainers counts on
         self.start: Start | None = None  # applies to a new run only
         self.step_offset = 0  # that minus the Session's own steps; total_steps includes it
+        self.ended = False  # its loop has come to its end, also if the data or a trainer set that
         self.inherited_step = -1  # whose snapshot is the previous trainer's
         self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
@@ -96,8 +97,10 @@ class RunState:
         return self.step - self.step_offset
 
     def follow_trainer(self, step: int) -> None:
-        """Count on from another trainer's last ``step``."""
+        """Count on from another run's or trainer's last ``step``."""
         if step:
+            if self.restored_left is not None and self.restored_left["step"] == self.step:
+                self.restored_left = self.restored_left | {"step": step}
             self.step = self.inherited_step = step
             self.restored_spikes, self.restored_overflows, self.restored_inventory = {}, {}, None
 

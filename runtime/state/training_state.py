@@ -106,7 +106,7 @@ class TrainingState:
         self._wrappers = any(
             not type(o).__module__.startswith("torch.optim.") for o in optimizers.values()
         )
-        self._override = override_hyperparameters
+        self.overrides = override_hyperparameters
         self._entries: Mapping[str, Any] = {}  # for finish_load()
         self._waiting: dict[str, Any] = {}  # likewise: objects' states with unfilled tensors
         self._inserted: list[StateTensor] = []  # the nested tensors of the state being loaded
@@ -577,7 +577,7 @@ class TrainingState:
                     f"the saved run has the {kind}s {sorted(theirs)}, this script registers "
                     f"{sorted(mine)}; use another run directory, or register the same objects"
                 )
-        override = self._override and not from_peer
+        override = self.overrides and not from_peer
         by_key = self.owner.is_trainer  # under --attach, the program has no argument to pass
         self.hyperparameters.reconcile(small, override=override, device=self.device, by_key=by_key)
         self.trainable.load(small.get("trainable"))

@@ -11,6 +11,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import StateError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.comms.protocol.phases import Phase
@@ -110,9 +111,13 @@ class Generation:
             for call in loaded:
                 call()
             if small is not None:
-                run.load(small, note)
+                run.load(small, owner.say)
             owner.opened()
-        except BaseException:  # the script may catch it, and then no agent ends the others' wait
+        except (
+            BaseException
+        ) as error:  # the script may catch it, and no agent ends the others' wait
+            if isinstance(error, StateError):
+                error.args = (owner.restore_failed(error),)
             barrier.release(*Point)
             raise
         if small is not None:

@@ -597,7 +597,8 @@ class StepLifecycle:
         """
         if self.stage is not BETWEEN_STEPS:
             return
-        if self._status.steps_done == self.run.step < _UNSTEPPED_WARNING:
+        self.run.ended = complete and not paused
+        if self._status.steps_done == self.run.own_step < _UNSTEPPED_WARNING:
             self._hooks.warn_if_never_stepped()
         if self.guard.rolls_back(last=True):
             return

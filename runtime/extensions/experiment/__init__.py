@@ -1,27 +1,37 @@
 """Describes what a run trains, and decides which saved state belongs to which Session or trainer.
 
-A program's trainers share one run, whose steps count on (``RunState.step_offset``).  So the
-launcher's protocols see one job whose state changes its shape.  Only the progress line, the summary
-and ``ftrain status`` subtract the offset, which the telemetry page and each ``NodeReport`` carry.
+A directory's runs, and a program's trainers, share one count of steps (``RunState.step_offset``).
+So the launcher's protocols see one job whose state changes its shape.  Messages subtract the
+offset, which the telemetry page and each ``NodeReport`` carry.
 
-Read ``ownership.py`` first.  Before a restore writes anything, it asks the Session's ``Owner``
-(``runtime/state/owner.py``), and rank 0 chooses for all ranks: the planned state, the trainer's own
-pinned checkpoint, or none.  A finished trainer that only restores takes no snapshot, so the plan's
-state stays for the next one.  Before a trainer replaces another's snapshot, ``observer.py`` has the
-coordinator write that as a checkpoint (``Membership.keep_snapshot``), and pins it.
+Read ``rules.py`` first, then ``choice.py``.  Before a restore writes anything, it asks the
+Session's ``Owner`` (``runtime/state/owner.py``), and rank 0 chooses for all ranks: the planned
+state, an earlier run's pinned checkpoint, or none.  A finished trainer that only restores takes no
+snapshot, so the plan's state stays for the next one.  Before a run or trainer replaces another's
+snapshot, ``observer.py`` has the coordinator write that as a checkpoint
+(``Membership.keep_snapshot``), and pins it.
 
-Choosing the state:
+Deciding:
+
+- ``rules.py``: the table that says which saved run a launch continues, without I/O.
+- ``facts.py``: what the rules know of a launch and a saved run.
+- ``choice.py``: applies the rules to a directory's records, on rank 0.
+- ``new_runs.py``: the runs that a launch with ``--new`` still continues.
+- ``messages.py``: what the user is told.
+
+Carrying the choice out:
 
 - ``ownership.py``: gives a Session or trainer its own saved state, or none.
-- ``observer.py``: hands the run over from one trainer to the next.
+- ``observer.py``: hands the directory over from one run or trainer to the next.
+- ``new_values.py``: makes sure that a continued run has the script's new values.
 - ``program.py``: the trainers that this process has run so far.
-- ``new_runs.py``: the runs that a launch with ``--new`` still continues.
-- ``records.py``: the records of all trainers so far, which each snapshot holds.
+- ``records.py``: the records of all runs and trainers so far, which each snapshot holds.
 
 Describing what is trained:
 
 - ``description.py``: turns live values into a *description*, a short text for each name.
 - ``set_up.py``: describes what the script has set up, and the values that its loop reads.
+- ``session_call.py``: a Session's output folder and seed.
 - ``source.py``: describes the script's code, without its logging.
 - ``weights.py``: fingerprints the initial weights, and notices whether the script loaded them.
 - ``place.py``: a trainer's place in the program: the loops around it, and its output folder.
@@ -30,9 +40,7 @@ Describing what is trained:
 
 Comparing that with a record:
 
-- ``comparison.py``: compares this process with the saved records, and names what differs.
-- ``changes.py``: builds a trainer's ``Identity``, and lists its changes from a saved one.
+- ``comparison.py``: compares this process with the saved records.
+- ``changes.py``: builds an ``Identity``, and sorts its differences from a saved one by their kind.
 - ``differences.py``: compares descriptions, and excuses what follows a limit or the world size.
-- ``rules.py``: judges the differences, without I/O.
-- ``messages.py``: what the user is told about them.
 """

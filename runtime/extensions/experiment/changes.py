@@ -5,25 +5,30 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Real
 from typing import Any
 
 from msgspec.structs import replace
 
+from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.differences import (
+    CLASS,
+    SEED,
     Circumstances,
     Difference,
     differences,
-    listed,
+    is_scaled,
 )
-from ftrain.runtime.extensions.experiment.place import is_same_output
+from ftrain.runtime.extensions.experiment.facts import Changes, Folder, Limit, Situation
+from ftrain.runtime.extensions.experiment.harmless import is_harmless
+from ftrain.runtime.extensions.experiment.place import folder_change
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
-from ftrain.runtime.extensions.experiment.rules import Changes, Situation
+from ftrain.runtime.extensions.experiment.set_up import libraries_of
 from ftrain.runtime.extensions.experiment.weights import Weights
 from ftrain.runtime.state.data.dataset_summary import (
     datasets_of,
@@ -33,11 +38,15 @@ from ftrain.runtime.state.data.dataset_summary import (
 from ftrain.runtime.state.data.dataset_watch import difference
 from ftrain.runtime.state.run_state import RunState
 
-SOURCE_CHANGED = "the dataset's"  # begins a data change that the restore does not report itself
 _SOURCES = "sources"
+_CONTENT = "the dataset's content has changed"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
 _PERIODS = re.compile("steps|epochs|eval|delay|time|interval|every")
+_SEEDS = (SEED, "Session.seed")  # the saved random state and data position replace these
+_TYPED_SEEDS = range(10**6)
+_CLOCK_MODULI = (10**4, 2**16, 10**5, 10**6)  # as in int(time.time()) % 10000
+_CLOCK_SEED_MIN = 100
 
 
 def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> dict[str, Any]:
@@ -50,6 +59,7 @@ def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> 
         "position": position,
         "output": call.output,
         "output_from_run": from_run,
+        "other_outputs": call.other_outputs,
         "directory": os.fsencode(os.getcwd()).decode(errors="replace"),
         "limits": call.limits or [],
         "seed": call.seed,
@@ -62,19 +72,36 @@ def identify(
     run: RunState, call: TrainerCall, position: int, environment: RankEnvironment
 ) -> tuple[Identity, Weights | None]:
     """Describe what is about to train, before any restore.  Incomparable weights are None."""
-    datasets = datasets_of(run.data.data) if call.datasets is None else call.datasets
     weights = None if call.from_checkpoint else guarded(FINGERPRINTS)(Weights.of)(run.training)
     fields = place_of(call, position, environment)
     if call.limits is None:
         fields["limits"] = [limit_of(run.total_steps), limit_of(run.total_updates)]
     identity = Identity(
         **fields,
-        settings=_settings(run) | _hyperparameters(call.settings),
-        data=_data(datasets) or {},
+        settings=settings_of(_live_groups(run)) | _hyperparameters(call.settings),
+        libraries=guarded(FINGERPRINTS)(libraries_of)(run, call) or {},
+        data=_data(training_data(run, call)) or {},
         topology=run.training.topology(),
         weights=weights.rows.tobytes() if weights else b"",
     )
     return identity, weights
+
+
+def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
+    """A record for state that a version before 0.4.0 has saved, which has only a few settings."""
+    state = small["state"]
+    recorded = state.get("hyperparameters")
+    groups = (decode_tree(recorded)["groups"] if recorded else state.get("groups", {})).values()
+    # Without the script's own values, only a scheduler's initial rate shows what it has set.
+    known = [g for one in groups for g in one if recorded or "initial_lr" in g]
+    settings = settings_of(known if recorded else [{"lr": g["initial_lr"]} for g in known])
+    same_size = small["world"][1] == now.world_size
+    return Record(identity=replace(now, settings=settings if same_size else {}))
+
+
+def training_data(run: RunState, call: TrainerCall) -> list[Any]:
+    """The datasets that a Session or trainer has been given."""
+    return datasets_of(run.data.data) if call.datasets is None else call.datasets
 
 
 def limit_of(value: Any) -> float | None:
@@ -87,9 +114,12 @@ def _data(datasets: list[Any]) -> dict[str, Any]:
     return {**summarize_datasets(datasets), _SOURCES: describe_sources(datasets)}
 
 
-def _settings(run: RunState) -> dict[str, str]:
+def _live_groups(run: RunState) -> list[dict[str, Any]]:
+    return [g for one in run.training.hookable() for g in getattr(one, "param_groups", ())]
+
+
+def settings_of(groups: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     """The optimizers' settings, preferring ``initial_lr``: a scheduler may have scaled ``lr``."""
-    groups = [g for one in run.training.hookable() for g in getattr(one, "param_groups", ())]
     groups = [{**group, "lr": group.get("initial_lr", group.get("lr"))} for group in groups]
     values = {
         key: {str(g[key]): None for g in groups if isinstance(g.get(key), Real | tuple)}
@@ -107,67 +137,210 @@ def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def changes_of(saved: Identity, now: Identity, situation: Situation | None = None) -> Changes:
-    """How ``now`` differs from ``saved``, weights aside.  Settings may follow the world size."""
-    same_size, both_trainers = saved.world_size == now.world_size, saved.trainer and now.trainer
-    is_other_model = same_size and now.topology and saved.topology != now.topology
-    output = (
-        "" if is_same_output(saved, now) else _was("the output folder", saved.output, now.output)
-    )
-    found: list[Difference] = []
-    if saved.configuration and now.configuration:
-        circumstances = circumstances_of(saved, now, situation or Situation())
-        found = differences(saved.configuration, now.configuration, circumstances)
-        # The loop's variables are a change of their own, also where a callback reads them.
-        of_loop = saved.loop.keys() & now.loop.keys()
-        found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
-        settings = listed(found)
-    else:
-        settings = _first_change(saved.settings, now.settings) if same_size else ""
+def changes_of(
+    saved: Record,
+    now: Identity,
+    situation: Situation,
+    of_loop: Sequence[Difference] = (),
+    is_restored: Callable[[str], bool] = lambda name: False,
+) -> Changes:
+    """How ``now`` differs from the ``saved`` run, weights aside.
+
+    Args:
+        of_loop: the differences of a Session's loop, once that has begun.
+        is_restored: whether a restore replaces the value of this name in a registered object.
+    """
+    before = saved.identity
+    found = _differences(saved, now, situation)
+    limits = _limits(before, now, of_loop)
+    limit = _limit_change(limits)
+    following = []
+    if limits:
+        growth = limits[0][1] / limits[0][0] if limits[0][0] and limits[0][1] else 1.0
+        following = [one for one in (*found, *of_loop) if one.follows_limit(growth)]
+    found = [one for one in (*found, *of_loop) if one not in following]
+
+    folder, output = folder_change(before, now, situation.job_ids)
+    if folder is Folder.SAME and situation.repeats_time:
+        folder = Folder.TIME
+    libraries = _first_change(before.libraries, now.libraries)
+    drift = _drift(saved, found, situation, upgraded=bool(libraries), folder=folder)
+    values = [one for one in found if one not in drift]
+    # A loop that reads the new value may set it again.
+    set_again = {one.numbers for one in of_loop} - {None}
+    ignored = [one for one in values if _is_ignored(one, situation, is_restored)]
+    is_other_model = before.world_size == now.world_size and before.topology != now.topology
     return Changes(
-        loop=_first_change(saved.loop, now.loop),
-        trainer=_was("the trainer", saved.trainer, now.trainer) if both_trainers else "",
+        folder=folder,
+        limit=limit,
+        values=tuple(values),
+        ignored=tuple(one for one in ignored if one.name in _SEEDS or one.numbers not in set_again),
+        drift=tuple(drift),
+        new_seed=any(one.name == SEED for one in found),
+        new_schedule=any(_is_of_schedule(one, now) for one in following),
+        loop=_first_change(before.loop, now.loop),
+        trainer=_was("the trainer", before.trainer, now.trainer),
+        layers="" if libraries else _swapped_class(found),
+        model="the model's parameters or their shapes" if now.topology and is_other_model else "",
         output=output,
-        model="the model's parameters or their shapes" if is_other_model else "",
-        data=_data_change(saved, now),
-        settings=settings,
-        differences=tuple(found),
-        seed=_was("the seed", saved.seed, now.seed),
-        batch=_was("the batch size", saved.batch, now.batch) if same_size else "",
-        limits=_limit_change(saved, now) if same_size else "",
+        limits=_limit_text(limits),
+        libraries=libraries,
+        **_data_changes(before, now),
     )
-
-
-def as_trained(saved: Record, situation: Situation) -> Identity:
-    """What a later launch is compared with.  A restart has the edits that were overruled again."""
-    if situation.restart or not saved.in_effect:
-        return saved.identity
-    return replace(saved.identity, configuration=saved.identity.configuration | saved.in_effect)
 
 
 def circumstances_of(saved: Identity, now: Identity, situation: Situation) -> Circumstances:
     """What may explain other settings.  In a restart, a program may have skipped a trainer."""
     return Circumstances(
         growth=now.world_size / saved.world_size if saved.world_size else 1.0,
-        other_limit=saved.limits != now.limits,
         restart=situation.restart and saved.position == now.position,
         seeded=situation.seeded,
         directories=(saved.directory, now.directory),
     )
 
 
-def _was(what: str, before: str, after: str) -> str:
-    return f"{what} is {after}, and was {before}" if before and after and before != after else ""
+# ---- settings
 
 
-def _limit_change(saved: Identity, now: Identity) -> str:
-    if not now.limits or saved.limits == now.limits:
+def _differences(saved: Record, now: Identity, situation: Situation) -> list[Difference]:
+    """The settings that differ from those that the run has trained with."""
+    before = saved.identity
+    same_size = before.world_size == now.world_size
+    found = []
+    if before.configuration and now.configuration:
+        # A restart has the edits again that an earlier version has overruled.
+        trained = before.configuration | ({} if situation.restart else saved.in_effect)
+        found = differences(trained, now.configuration, circumstances_of(before, now, situation))
+        # The loop's variables are a change of their own, also where a callback reads them.
+        of_loop = before.loop.keys() & now.loop.keys()
+        found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
+        found = [one for one in found if one.in_both or not _is_harmless_now(one.name)]
+    elif same_size and situation.checks:
+        for name, old in before.settings.items():
+            if (new := now.settings.get(name, old)) != old:
+                found.append(Difference("optimizer." * (name in _SETTINGS) + name, old, new))
+    apart = []
+    # A script's own seed may follow the number of ranks.
+    if not situation.restart and (same_size or now.trainer):
+        apart.append(Difference(SEED, before.seed, now.seed))
+    if same_size:
+        apart.append(Difference("the batch size", before.batch, now.batch))
+    return [one for one in apart if one.before and one.after and one.before != one.after] + found
+
+
+def _is_harmless_now(name: str) -> bool:
+    """An earlier version may have recorded a setting that is known to be harmless by now."""
+    return any(is_harmless(part, selects=True) for part in name.split("."))
+
+
+def _drift(
+    saved: Record, found: list[Difference], situation: Situation, *, upgraded: bool, folder: Folder
+) -> list[Difference]:
+    """The differences that are no choice of the user's for an experiment."""
+    is_edited = upgraded or any(one.is_code for one in found)
+    has_new_arguments = situation.same_command is False
+    # An upgrade may change a default.  Between the jobs of a chain nothing else explains that.
+    new_defaults = upgraded and not has_new_arguments and folder in (Folder.TIME, Folder.JOB)
+
+    def is_drift(one: Difference) -> bool:
+        if one.is_code:
+            return True
+        if not one.in_both:
+            return is_edited or not has_new_arguments
+        if one.name in saved.in_effect and saved.identity.configuration.get(one.name) == one.after:
+            return True  # the previous launch had it too
+        if "seed" in one.name and is_generated_seed(one.after or "", situation):
+            return True
+        return new_defaults and not (
+            one.changes_meaning or _is_of_optimizer(one) or one.name == SEED
+        )
+
+    return list(filter(is_drift, found))
+
+
+def is_generated_seed(text: str, situation: Situation) -> bool:
+    """Whether a seed is from the clock, the job or the operating system, and not from the user."""
+    if not text.isdigit():
+        return False
+    if text in situation.job_ids:
+        return True
+    seed = int(text)
+    if any(text == word.rpartition("=")[2] for word in situation.arguments):
+        return abs(seed - situation.set_up_s.stop) < _TYPED_SEEDS.stop  # as from $(date +%s)
+    seconds = situation.set_up_s
+    is_of_clock = any(
+        (seed - seconds.start) % one < len(seconds) for one in _CLOCK_MODULI if seed < one
+    )
+    return seed not in _TYPED_SEEDS or (seed >= _CLOCK_SEED_MIN and is_of_clock)
+
+
+def _is_of_optimizer(one: Difference) -> bool:
+    return one.name.startswith(("optimizer", "scheduler"))
+
+
+def _is_ignored(one: Difference, situation: Situation, is_restored: Callable[[str], bool]) -> bool:
+    """Whether the saved state would replace this value."""
+    if one.name in _SEEDS:
+        return True
+    if not one.in_both or (situation.overrides and _is_of_optimizer(one)):
+        return False
+    return one.name.startswith("optimizer") or is_restored(one.name)
+
+
+def _swapped_class(found: Sequence[Difference]) -> str:
+    classes = [one for one in found if one.name.startswith(CLASS)]
+    gone = next((one.before for one in classes if one.before), "")
+    new = next((one.after for one in classes if one.after), "")
+    return f"the model has {new} in place of {gone}" if gone and new else ""
+
+
+# ---- the limit
+
+_Limits = list[tuple[float | None, float | None]]
+
+
+def _limits(saved: Identity, now: Identity, of_loop: Sequence[Difference]) -> _Limits:
+    """The limits that differ, before and now, unless they only follow the number of ranks."""
+    pairs = [(old, new) for old, new in zip(saved.limits, now.limits, strict=False) if old != new]
+    # A loop may count its steps or epochs by itself.
+    pairs = pairs or [one.numbers for one in of_loop if one.numbers and one.is_limit]
+    growth = now.world_size / saved.world_size if saved.world_size else 1.0
+    if growth == 1:
+        return pairs
+    return [
+        (old, new) for old, new in pairs if not (old and new and is_scaled(old, new, 1 / growth))
+    ]
+
+
+def _limit_change(limits: _Limits) -> Limit:
+    if not limits:
+        return Limit.SAME
+    if any(new == 0 for _, new in limits):
+        return Limit.ZERO
+    is_higher = any(old is None or new is None or new > old for old, new in limits)
+    return Limit.HIGHER if is_higher else Limit.LOWER
+
+
+def _limit_text(limits: _Limits) -> str:
+    if not limits:
         return ""
     before, after = (
-        " or ".join(f"{limit:.12g}" for limit in one.limits if limit is not None)
-        for one in (saved, now)
+        " or ".join(dict.fromkeys(f"{one:.12g}" for one in side if one is not None)) or "not set"
+        for side in zip(*limits, strict=True)
     )
-    return _was("the limit", before, after) or "the limit"
+    return f"the limit is {after}, and was {before}"
+
+
+def _is_of_schedule(one: Difference, now: Identity) -> bool:
+    """A trainer's other settings only repeat its limit.  A script's code may compute from one."""
+    return "scheduler" in one.name or not now.trainer
+
+
+# ---- the rest
+
+
+def _was(what: str, before: str, after: str) -> str:
+    return f"{what} is {after}, and was {before}" if before and after and before != after else ""
 
 
 def _first_change(before: Mapping[str, str], after: Mapping[str, str]) -> str:
@@ -176,14 +349,21 @@ def _first_change(before: Mapping[str, str], after: Mapping[str, str]) -> str:
     )
 
 
-def _data_change(saved: Identity, now: Identity) -> str:
+def _data_changes(saved: Identity, now: Identity) -> dict[str, Any]:
+    """The fields ``data``, ``content`` and ``uncompared`` of :class:`Changes`."""
     before, after = saved.data, now.data
     if saved.world_size != now.world_size:
         totals = (one.data.get("samples", 0) * one.world_size for one in (saved, now))
         if abs(next(totals) - next(totals)) < max(saved.world_size, now.world_size):
-            return ""  # each rank has a part of the data, or a stream
+            # Each rank has a part of the data, or a stream.
+            return {"uncompared": "the data, which another number of ranks divides differently"}
     if change := difference(before, after):
-        return f"the dataset {change}"
+        return {"data": f"the dataset {change}"}
     old, new = before.get(_SOURCES, {}), after.get(_SOURCES, {})
-    name = next((name for name, digest in old.items() if new.get(name, digest) != digest), "")
-    return name and f"{SOURCE_CHANGED} {name} has changed"
+    if name := next((name for name, one in old.items() if new.get(name, one) != one), ""):
+        is_table = name.partition(" (")[0].endswith("rows")
+        return {"data": _CONTENT if is_table else f"the dataset's {name} has changed"}
+    if saved.content and now.content and saved.content != now.content:
+        return {"content": _CONTENT}
+    lacking = "" if saved.content else "most of the data, of which the run has only a few samples"
+    return {"uncompared": now.uncompared or saved.uncompared or lacking}

@@ -16,9 +16,12 @@ ARRAY = "#array "
 MODEL_CONFIG = "model.config."
 ADAPTER = "adapter."
 CALLBACK = "callback "
-OPTIMIZER = ("optimizer.", "scheduler.")
+CLASS = "the class "
+CODE = "the code of "
+LOOP = "the loop in "
+SEED = "the seed"
 
-_SHOWN = 8
+_CHARACTERS_MAX = 60  # of a value in a message
 _COMPARED_MAX = 256  # with each other, for a message
 _SIZED = re.compile(
     r"batch|accumul|steps_per|warmup|sampler|scheduler|ddp|fsdp|deepspeed|parallel|strategy|shard"
@@ -29,6 +32,7 @@ _LIMITED = re.compile(
     r"scheduler|^(?!.*accumul).*(?<![a-z])(epochs?|steps|iters|iterations|updates|t_max)$",
     re.IGNORECASE,
 )
+_WHOLE_NUMBERS = re.compile(r"[\d\[\], ]+")
 _LIMIT = re.compile(r"(^|\.)((max|num|n|total|train)_)*(epochs|steps|iters)$", re.IGNORECASE)
 # These settings of a model or an adapter change how it is trained, and not what it computes.  The
 # choice of an adapter's layers has several spellings, and shows in the parameters.
@@ -51,25 +55,56 @@ class Difference:
     def __str__(self) -> str:
         if not (self.before and self.after) and self.name.endswith(f" {self.before or self.after}"):
             return f"{self.name} is {'new' if self.after else 'gone'}"  # a class or a callback
-        before, after = (one or "not set" for one in (self.before, self.after))
+        before, after = (_shortened(one or "not set") for one in (self.before, self.after))
         if before.startswith(DIGEST) or after.startswith(DIGEST):
             return f"{self.name} has changed"
         return f"{self.name} is {after}, and was {before}"
 
     @property
-    def changes_meaning(self) -> bool:
-        """Whether the saved weights would compute something else, as under another LoRA scale."""
-        in_both = self.before is not None and self.after is not None
-        if not self.name.startswith((MODEL_CONFIG, ADAPTER)):
-            return in_both and bool(_OWN_LORA.fullmatch(self.name))
-        field = self.name.removeprefix(MODEL_CONFIG).removeprefix(ADAPTER)
-        # A whole field that one of them lacks is from another version of the library.
-        return (in_both or "." in field) and not _OF_TRAINING.search(field)
+    def in_both(self) -> bool:
+        """Whether both descriptions have the name."""
+        return self.before is not None and self.after is not None
 
     @property
-    def raises_limit(self) -> bool:
-        """Whether it is a higher number of steps or epochs that a Session's loop reads."""
-        return bool(self.numbers and self.numbers[0] < self.numbers[1] and _LIMIT.search(self.name))
+    def is_code(self) -> bool:
+        """Whether it is an edit of the script's code, or a callback or layer more or less."""
+        is_part = not self.in_both and self.name.startswith((CALLBACK, CLASS))
+        return is_part or self.name.rpartition(": ")[2].startswith((CODE, LOOP))
+
+    @property
+    def is_class(self) -> bool:
+        """Whether both values are classes or functions, whose texts are their bare names."""
+        texts = {self.before or "", self.after or ""}
+        return all(map(str.isidentifier, texts)) and texts.isdisjoint(("None", "True", "False"))
+
+    @property
+    def changes_meaning(self) -> bool:
+        """Whether the saved weights would compute something else, as under another LoRA scale."""
+        if not self.name.startswith((MODEL_CONFIG, ADAPTER)):
+            return self.in_both and bool(_OWN_LORA.fullmatch(self.name))
+        field = self.name.removeprefix(MODEL_CONFIG).removeprefix(ADAPTER)
+        # A whole field that one of them lacks is from another version of the library.
+        return (self.in_both or "." in field) and not _OF_TRAINING.search(field)
+
+    @property
+    def is_limit(self) -> bool:
+        """Whether it is named like a number of steps or epochs."""
+        return bool(self.numbers and _LIMIT.search(self.name))
+
+    def follows_limit(self, growth: float) -> bool:
+        """Whether it follows from a limit that has grown by this factor, as a schedule's length."""
+        if self.changes_meaning:
+            return False
+        if _LIMITED.search(self.name):
+            texts = self.before or "0", self.after or "0"
+            if all(one.startswith(DIGEST) or _WHOLE_NUMBERS.fullmatch(one) for one in texts):
+                return True
+        # A schedule's other numbers, and the rate at which it starts, may be shares of its length.
+        if self.numbers is None or not (_LIMITED.search(self.name) or self.name == "optimizer.lr"):
+            return False
+        before, after = self.numbers
+        powers = (-1,) if self.name == "optimizer.lr" else (1, -1)
+        return any(math.isclose(after, before * growth**power, rel_tol=1e-6) for power in powers)
 
     @property
     def numbers(self) -> tuple[float, float] | None:
@@ -86,7 +121,6 @@ class Circumstances:
     """What may make the same experiment's settings differ."""
 
     growth: float = 1.0  # the number of ranks, over the saved one
-    other_limit: bool = False
     restart: bool = False  # of one launch
     seeded: bool = True  # random arrays repeat
     directories: tuple[str, str] = ("", "")  # the working directories, before and now
@@ -106,15 +140,18 @@ def differences(
     return [one for one in found if not _is_explained(one, circumstances)]
 
 
-def listed(found: Sequence[Difference]) -> str:
+def distinct(found: Sequence[Difference]) -> list[Difference]:
     """The differences for a message, without those that only repeat another or are parts of it."""
     shown: list[Difference] = []
     for one in found[:_COMPARED_MAX]:
         is_copy = "." in one.name and one.numbers and one.numbers in (s.numbers for s in shown)
         if not (is_copy or one.name.startswith(tuple(f"{s.name}." for s in shown))):
             shown.append(one)
-    more = len(shown) + len(found[_COMPARED_MAX:]) - _SHOWN
-    return "; ".join(map(str, shown[:_SHOWN])) + f"; and {more} more" * (more > 0)
+    return [*shown, *found[_COMPARED_MAX:]]
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _CHARACTERS_MAX else f"…{text[-_CHARACTERS_MAX:]}"
 
 
 def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
@@ -129,8 +166,6 @@ def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
         return True  # other values usually describe the process, and a seed may be the time
     if before.startswith(ARRAY) and after.startswith(ARRAY):
         return not circumstances.seeded or circumstances.growth != 1
-    if circumstances.other_limit and _LIMITED.search(one.name):
-        return True
     if circumstances.growth == 1:
         return False
     # With another number of ranks, rank 0 may hold other layers, or have them wrapped.
@@ -144,7 +179,11 @@ def _follows_size(one: Difference, growth: float) -> bool:
         return True
     if one.numbers is None or one.changes_meaning:
         return False
-    before, after = one.numbers
+    return is_scaled(*one.numbers, growth)
+
+
+def is_scaled(before: float, after: float, growth: float) -> bool:
+    """Whether a number was scaled with the number of ranks, which has grown by this factor."""
     rounding = max(growth, 1) if before.is_integer() and after.is_integer() and before > 8 else 0
     scaled = (before * growth**power for power in (1, -1, 0.5))
     return any(math.isclose(after, value, rel_tol=1e-6, abs_tol=rounding) for value in scaled)

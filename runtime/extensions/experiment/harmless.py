@@ -17,7 +17,8 @@ LOGGING = _names(
     debug log_completions log_completions_hub_repo log_multimodal log_unique_prompts
     num_completions_to_print logger loggers enable_progress_bar enable_model_summary profiler
     profiling detect_anomaly barebones enable_autolog_hparams verbose quiet tags notes run_id
-    exp_name experiment_name task_name job_name project_name metrics plot_loss log log_dict"""
+    exp_name experiment_name task_name job_name project_name metrics plot_loss log log_dict
+    model_card_data"""
 )
 EVALUATING = _names(
     """do_train do_eval do_predict do_test eval_only test_only eval_on_start prediction_loss_only

@@ -1,50 +1,155 @@
-"""What ftrain says when a launch differs from the saved run."""
+"""What ftrain says of its choice of a saved run, and the commands that choose otherwise."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, OtherWeights
 from ftrain.runtime.extensions.experiment.records import Record
-from ftrain.runtime.extensions.experiment.rules import Changes, OtherWeights
+from ftrain.runtime.extensions.experiment.rules import UNCLEAR
 
+COMPLETE = "that training is complete, so it would only return that result"
 _UNCHECKED = f"launch.disabled_features=[{FINGERPRINTS.key}]"
+_OVERRIDE = "checkpoint.override_hyperparameters=true"
+_KEYS = {"--new": "launch.run=new", "--continue": "launch.run=continue"}
 
 
-def new_run(environment: RankEnvironment) -> str:
-    """How to start a run that has no saved state."""
-    config = environment.config.checkpoint
-    apart = config.dir and not Path(config.dir).is_relative_to(environment.run_dir)
+# ---- commands
+
+
+def _adding(environment: RankEnvironment, *options: str) -> str:
+    """How to give these options."""
     if environment.context is None:
-        return f"give another {'checkpoint.dir' if apart else 'launch.run_dir'} in config="
-    places = ["--run-dir", *["checkpoint.dir"] * bool(apart)]
-    return f"give another {' and '.join(places + ['checkpoint.remote'] * bool(config.remote))}"
+        return f"add {' and '.join(_KEYS.get(one, one) for one in options)} to config="
+    return f"add {' '.join(options)}"
 
 
-def refusal(
-    environment: RankEnvironment, saved: Record, changes: Changes, *, complete: bool
-) -> str:
-    """Why the saved state is not used, and the ways to go on."""
-    run = f"the run in {environment.run_dir}"
-    if saved.identity.trainer:
-        run = f"{saved.name} of {run}"
-    start = new_run(environment)
-    if changes.meaning and not changes.frozen.loaded:
-        start += ", or another output folder" * bool(saved.identity.output)
-        return (
-            f"{run} has trained something else: {changes.meaning}. The saved weights would give "
-            f"another model than the one that was trained. To start a new run, {start}. To "
-            f"continue this one, undo the edit, or keep it and add {_UNCHECKED} once"
-        )
-    harm = "The saved weights would replace the script's"
-    if complete:
-        harm = "Its training is complete, so this launch would only return that result"
-    same = "settings" if changes.settings or changes.limits else "weights and data"
+def _command(environment: RankEnvironment, *options: str) -> str:
+    """This launch's command with these options, or else how to give them."""
+    context = environment.context
+    typed = context.command.with_options(" ".join(options)) if context else ""
+    return f"run `{typed}`" if typed else _adding(environment, *options)
+
+
+def new_run(environment: RankEnvironment, *, in_full: bool = False) -> str:
+    """How to start from step 0, ``in_full`` as a command.  A fleet needs other directories."""
+    config = environment.config.checkpoint
+    if not environment.config.fleet.coordinator:
+        return (_command if in_full else _adding)(environment, "--new")
+    places = ["--run-dir"]
+    if config.dir and not Path(config.dir).is_relative_to(environment.run_dir):
+        places.append("checkpoint.dir")
+    if config.remote:
+        places.append("checkpoint.remote")
+    return f"give another {' and '.join(places)}"
+
+
+# ---- refusals
+
+
+def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: bool = True) -> str:
+    """Why the launch neither continues a run nor leaves it, and the commands that do either."""
+    record = facts.record
+    options = ("--continue",) if newest else (f"launch.run={record.number}", _OVERRIDE)
+    go_on = f"To continue that run with this launch's values, {_command(environment, *options)}"
+    if facts.other_meaning:
+        unchecked = _command(environment, f"'{_UNCHECKED}'" if environment.context else _UNCHECKED)
+        go_on = f"To continue that run, undo the edit, or else {unchecked}"
     return (
-        f"{run} has trained something else: {changes}. {harm}. To start a new run, {start}. To "
-        f"continue this one, set up the same {same} as before, or add {_UNCHECKED} each time"
+        f"{record.name} in {environment.run_dir} has trained something else: {facts.changes}. This "
+        f"launch is refused, because {reason}. {go_on}. To start a new run from step 0, "
+        f"{new_run(environment, in_full=True)}"
     )
+
+
+def cannot_leave(facts: Facts) -> str:
+    """The reason for a refusal, in a job that can't start the script again for another run."""
+    if facts.finished:
+        return COMPLETE
+    return UNCLEAR
+
+
+def no_such_run(environment: RankEnvironment, saved: list[Record]) -> str:
+    """``launch.run`` has a number that no saved run has."""
+    numbers = ", ".join(map(str, sorted({one.number for one in saved})))
+    found = f"only the runs {numbers}: see `ftrain status`" if saved else "no saved run"
+    return f"launch.run={environment.config.launch.run}, but {environment.run_dir} has {found}"
+
+
+# ---- the line that says what was decided
+
+
+def starts(record: Record, why: str, *, from_checkpoint: bool) -> str:
+    """A Session or trainer gets no saved state.  ``why`` is empty for a program's next trainer."""
+    where = "from the trainer's own checkpoint" if from_checkpoint else "at step 0"
+    is_one_of_several = record.identity.loop or record.identity.position
+    start = (
+        f"{record.name} starts" if is_one_of_several or not why else "this launch starts a new run"
+    )
+    return f"{start} {where}" + f", because {why}" * bool(why)
+
+
+def why_new(facts: Facts, reason: str) -> str:
+    """The ``reason`` of the rule that starts a new run, with the differences that it is about."""
+    text = reason.replace("{run}", facts.record.name)
+    return text if facts.asks_new or not facts.changes.texts() else f"{text}: {facts.changes}"
+
+
+def left_behind(environment: RankEnvironment, record: Record, step: int) -> str:
+    """The run of ``record`` is not continued.  It has trained up to its own ``step``."""
+    option = f"launch.run={record.number}"
+    typed = record.command.with_options(option) if environment.context else ""
+    how = f"run `{typed}`" if typed else _adding(environment, option)
+    name = record.name[0].upper() + record.name[1:]
+    return f"{name} is kept, unfinished at step {step}. To continue it with its settings, {how}"
+
+
+def continues(environment: RankEnvironment, facts: Facts, step: int, source: str) -> str:
+    """The launch trains on from the run's own ``step``, which it has from ``source``."""
+    changes = _worth_naming(facts)
+    text = f"resumes at step {step} from {source}"
+    if not changes.texts():
+        return text
+    values = " and this launch's values" if facts.asks_to_continue and changes.ignored else ""
+    text += f", with its weights, random state and data position{values}, although {changes}"
+    if changes.limit is Limit.HIGHER and changes.new_schedule:
+        text += f". The first {step} steps have followed the schedule for the old limit"
+    return f"{text}. To start from step 0, {new_run(environment)}"
+
+
+def restored(environment: RankEnvironment, facts: Facts, step: int) -> str:
+    """The launch gets the result of a finished run."""
+    changes, record = _worth_naming(facts), facts.record
+    text = f"already complete at step {step}, so no step is left to train"
+    if environment.context is not None:  # the launch's last line says that
+        text = f"training has already ended, at step {step}"
+    if record.number > 1 or record.identity.loop:
+        text = f"{record.name}: {text}"
+    text += ". This launch gets that result" + f", although {changes}" * bool(changes.texts())
+    if changes.uncompared:
+        text += f"; not compared: {changes.uncompared}"
+    return f"{text}. To train from step 0, {new_run(environment)}"
+
+
+def without_loop(environment: RankEnvironment, facts: Facts, step: int) -> str:
+    """A script has got a run's state and has not trained; "" if that needs no line."""
+    if not (changes := _worth_naming(facts)).texts():
+        return ""
+    return (
+        f"this launch has got the state of step {step}, although it differs from the saved run: "
+        f"{changes}. To start from step 0, {new_run(environment)}"
+    )
+
+
+def _worth_naming(facts: Facts) -> Changes:
+    """Without the weights that are only random, and those that have a message of their own."""
+    changes = facts.changes
+    is_named = changes.trainable.loaded or facts.unknown_weights
+    trainable = changes.trainable if is_named else OtherWeights()
+    return replace(changes, frozen=OtherWeights(), trainable=trainable)
 
 
 def frozen_replaced(environment: RankEnvironment, frozen: OtherWeights) -> str:
@@ -52,14 +157,5 @@ def frozen_replaced(environment: RankEnvironment, frozen: OtherWeights) -> str:
     return (
         f"the saved run's frozen weights replace other ones that the script has set up: {frozen}. "
         f"That is right if it leaves them random on a resume. To train with its own, "
-        f"{new_run(environment)}"
-    )
-
-
-def kept_despite(environment: RankEnvironment, changes: Changes) -> str:
-    """The launch gets the saved state, with these changes."""
-    return (
-        f"this launch keeps the saved weights, optimizer state, random state and data position, "
-        f"although it differs from the saved run: {changes}. To start from the beginning, "
         f"{new_run(environment)}"
     )

@@ -1,7 +1,8 @@
-"""Hands a run over from one trainer to the next, and keeps the records of both."""
+"""Hands a directory over from one run or trainer to the next, and keeps the records of both."""
 
 from __future__ import annotations
 
+import sys
 import time
 import weakref
 from contextlib import nullcontext, suppress
@@ -19,14 +20,17 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.attempts import is_later_launch
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment.choice import Source
+from ftrain.runtime.extensions.experiment.new_runs import RunEnd, read_end, write_end
 from ftrain.runtime.extensions.experiment.outputs import forget_output, record_output
-from ftrain.runtime.extensions.experiment.ownership import Experiment, Source
+from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Record, write_trainers
 from ftrain.runtime.extensions.experiment.set_up import describe_models
 from ftrain.runtime.extensions.experiment.weights import thinned
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
-from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend
+from ftrain.runtime.step.backends.standalone import StandaloneBackend
 from ftrain.runtime.step.monitor.allow_idle import allow_idle
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
@@ -49,30 +53,46 @@ class ExperimentObserver(StepObserver):
 
     def ready(self) -> None:
         """The state is restored."""
-        experiment, history, choice = self._experiment, self._history, self._experiment.choice
+        experiment, choice = self._experiment, self._experiment.choice
         assert choice is not None
         self._first_step = self._run.step
         if experiment.call is not None and self._generation.environment.context is not None:
             PROGRAM.generation = self._generation
-        # A Session's script may never enter its loop.
-        if experiment.call is None and experiment.comparison.unnamed.texts():
-            PROGRAM.at_end(partial(_name_differences, weakref.ref(experiment)))
-        if experiment.call is None or not self._is_first:
+        if not self._is_first:
+            self._mute("step_began", "before_optimizer")
             return
+        if choice.preliminary:  # the script may never enter its loop
+            PROGRAM.at_end(partial(_leave_unconfirmed, weakref.ref(experiment)))
+        elif experiment.is_trainer or choice.source is Source.NONE:
+            self._take_over()
+        if self._writes and experiment.record.token:
+            directory, token = experiment.claimed_directory(), experiment.record.token
+            launched = self._generation.environment.context is not None
+            PROGRAM.at_end(partial(_record_script_end, directory, token, launched=launched))
+
+    def _take_over(self) -> None:
+        """A trainer, or a Session that starts a new run, is about to train."""
+        experiment, history = self._experiment, self._history
         if not history.has_trained:
             history.snapshot = self._planned_snapshot()
         history.count += 1
         if experiment.only_restores:
             self._lifecycle.disable_captures()
         else:
-            if choice.source is not Source.NEWEST and history.step:
+            if experiment.follows_another:
                 self._keep_previous()
             history.has_trained = True
-            history.trained |= set() if choice.finished else {choice.number}
+            history.trained |= set() if experiment.is_finished else {experiment.record.number}
             self._write(experiment.record)
-        if self._writes and not choice.finished:
-            forget_output(self._experiment.claimed_directory(), choice.number)
+        if not experiment.is_finished:
+            self._record_training()
         self._generation.report_waiting(None)
+
+    def _record_training(self) -> None:
+        if self._writes:
+            directory, record = self._experiment.claimed_directory(), self._experiment.record
+            forget_output(directory, record.number)
+            write_end(directory, record.token, RunEnd.NOT_YET)
 
     def loop_started(self) -> None:
         """The script is at its loop."""
@@ -81,24 +101,41 @@ class ExperimentObserver(StepObserver):
     def step_began(self, now_ns: int) -> None:
         """The run continues."""
         self._mute("step_began")
-        self._experiment.comparison.name_differences(trains=True)
+        experiment = self._experiment
+        if not experiment.confirm(trains=True):
+            return
+        if experiment.follows_another and self._generation.environment.rank == 0:
+            self._pin_previous()
+        self._write(experiment.record)
+        self._record_training()
+
+    def before_optimizer(self) -> None:
+        """Raises StateError if the update would ignore one of the script's new values."""
+        self._mute("before_optimizer")
+        self._experiment.before_first_update()
 
     def objection(self, *, regroup: bool) -> str:
         """A new process would have to pass the earlier trainers without the other ranks."""
-        is_later = self._history.count > 1 or self._experiment.record.first_step
+        is_later = self._history.count > 1 or self._experiment.record.identity.position
         return "its program has several trainers" if is_later else ""
 
     def before_finish(self) -> None:
         """Raises StateError if a complete run would stand in for another experiment."""
-        if self._run.step == self._first_step:
-            self._experiment.require_same()
+        experiment = self._experiment
         self._finished = True
+        if self._run.step == self._first_step:
+            experiment.confirm(trains=False)
+        elif experiment.call is None and self._run.ended:
+            experiment.end()
+            self._write(replace(experiment.record, returned=True, last_step=self._run.step))
 
     def close(self) -> None:
         """Leave what the next trainer needs."""
         experiment, history, step = self._experiment, self._history, self._run.step
+        if self._first_step >= 0 and self._writes and _is_interrupted(self._generation.backend):
+            write_end(experiment.claimed_directory(), experiment.record.token, RunEnd.BY_HAND)
         if self._first_step < 0 or experiment.call is None:
-            experiment.comparison.name_differences(trains=False)
+            experiment.leave_unconfirmed()
             return
         if self._run.finished:
             experiment.end()
@@ -149,13 +186,13 @@ class ExperimentObserver(StepObserver):
         return plan.version if held else None
 
     def _write(self, newest: Record) -> None:
-        experiment, environment = self._experiment, self._generation.environment
-        if environment.rank == 0 and environment.config.checkpoint.enabled:
-            write_trainers(self._experiment.claimed_directory(), [*experiment.earlier, newest])
+        experiment = self._experiment
+        if self._writes:
+            write_trainers(experiment.claimed_directory(), [*experiment.earlier, newest])
 
     def _keep_previous(self) -> None:
         """This trainer's snapshots will replace the previous one's, so that needs a checkpoint."""
-        experiment, environment = self._experiment, self._generation.environment
+        environment = self._generation.environment
         wanted, self._history.snapshot = self._history.snapshot, None
         if not environment.config.checkpoint.enabled:
             wanted = None
@@ -168,8 +205,12 @@ class ExperimentObserver(StepObserver):
             if environment.rank == 0:
                 if wanted is not None:
                     self._await_checkpoint(wanted.step, barrier)
-                experiment.earlier = [*experiment.earlier[:-1], self._ended(experiment.earlier[-1])]
+                self._pin_previous()
             barrier.wait(Point.LOADED)
+
+    def _pin_previous(self) -> None:
+        *others, previous = self._experiment.earlier
+        self._experiment.earlier = [*others, self._ended(previous)]
 
     def _await_checkpoint(self, step: int, barrier: RestoreBarrier) -> None:
         """Wait for the checkpoint while its files grow, or for a stop, which saves it too."""
@@ -217,9 +258,21 @@ class ExperimentObserver(StepObserver):
         return replace(previous, checkpoint=key, ended=ended)
 
 
-def _name_differences(reference: weakref.ref[Experiment]) -> None:
+def _leave_unconfirmed(reference: weakref.ref[Experiment]) -> None:
     if (experiment := reference()) is not None:
-        experiment.comparison.name_differences(trains=False)
+        experiment.leave_unconfirmed()
+
+
+def _is_interrupted(backend: Backend) -> bool:
+    """Whether Ctrl-C has stopped a script without the launcher, which records that itself."""
+    return isinstance(backend, StandaloneBackend) and backend.interrupted
+
+
+def _record_script_end(directory: Path, token: str, *, launched: bool) -> None:
+    """The script has ended, in any way.  Without the launcher, its exit code is not known."""
+    has_succeeded = PROGRAM.succeeded if launched else not hasattr(sys, "last_value")
+    if has_succeeded and read_end(directory, token) is not RunEnd.BY_HAND:
+        write_end(directory, token, RunEnd.SCRIPT_ENDED)
 
 
 @observer(Order.PROGRESS + 3)

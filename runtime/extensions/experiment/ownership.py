@@ -1,18 +1,19 @@
 """Gives a Session or trainer its own saved state or none, before anything is restored.
 
-A program's trainers share one run, whose step numbers count on from one trainer to the next.  Each
-snapshot is the newest trainer's, and has the records of all.  The earlier ones' states are in
-pinned checkpoints.  Rank 0 chooses for all ranks, and each rank checks what it is about to restore.
+A directory's runs and trainers share one count of steps.  Each snapshot is the newest one's, and
+has the records of all.  The earlier ones' states are in pinned checkpoints.  Rank 0 chooses for all
+ranks (``choice.py``), and each rank checks what it is about to restore.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import re
+import secrets
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace as changed
-from enum import StrEnum, auto
 from pathlib import Path
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -22,80 +23,52 @@ from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
+from ftrain.comms.errors import (
+    CorruptionError,
+    NewStartError,
+    PeerLostError,
+    RestoreError,
+    StateError,
+)
+from ftrain.comms.protocol.messages import StartRequest
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import is_on
+from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.extensions.experiment import messages, records
-from ftrain.runtime.extensions.experiment.changes import (
-    as_trained,
-    changes_of,
-    place_of,
+from ftrain.runtime.extensions.experiment.changes import changes_of, place_of, record_of_release
+from ftrain.runtime.extensions.experiment.choice import (
+    Choice,
+    Chooser,
+    Histories,
+    Source,
+    command_of,
+    situation_of,
 )
 from ftrain.runtime.extensions.experiment.comparison import Comparison
-from ftrain.runtime.extensions.experiment.outputs import Outputs
-from ftrain.runtime.extensions.experiment.place import is_same_output
+from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Situation
+from ftrain.runtime.extensions.experiment.new_values import NewValues
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.rules import (
-    Changes,
-    Match,
-    Situation,
-    Verdict,
-    best_match,
-    is_extended,
-    judge,
-    stands_in,
+    FINISHED_OTHERWISE,
+    IGNORED,
+    OTHER,
+    OTHER_MEANING,
 )
-from ftrain.runtime.state.loading.barrier import RestoreBarrier
+from ftrain.runtime.extensions.experiment.session_call import call_of_session
+from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import Owner, ReadSaved
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.restore.from_files import FileRestoration
 from ftrain.runtime.step.restore.restorer import file_readers, restore
 
-_REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
 _ACCEPTED_MAX = 3  # digests in Record.accepted, newest first
-
-
-class Source(StrEnum):
-    """Where a trainer's state comes from."""
-
-    NEWEST = auto()  # the run's newest snapshot or checkpoint
-    CHECKPOINT = auto()  # its own, from before another trainer began
-    NONE = auto()
-
-
-class Choice(msgspec.Struct, frozen=True):
-    """What rank 0 tells the others."""
-
-    source: Source = Source.NEWEST
-    number: int = 1
-    path: str = ""  # of the checkpoint's manifest
-    finished: bool = False  # it trains no more
-    refusal: str = ""
-    histories: bytes = b""  # see Histories.choose()
-    folder: str = ""  # where a finished trainer's output is
-
-
-class Histories(Protocol):
-    """The trackers' records, of which each experiment has its own."""
-
-    def choose(
-        self,
-        number: int,
-        saved: Collection[int],
-        passed: Collection[int],
-        replaced: Collection[int],
-    ) -> bytes:
-        """On rank 0: which one belongs to this trainer."""
-
-    def enter(self, chosen: bytes) -> None:
-        """Use that one.  Restarts the ranks if the script has already used another."""
-
-    def put_back(self) -> None:
-        """Undo what the script has written to the saved experiment's folders."""
+_TEES_STDERR = re.compile(r"[23]$|(.*,)?0:[23]")  # launch.tee, for local rank 0
 
 
 class Experiment(Owner):
@@ -114,26 +87,42 @@ class Experiment(Owner):
         call: TrainerCall | None,
         arguments: Mapping[str, Any] | None = None,
     ) -> None:
-        self.environment, self.directory, self.call = environment, directory, call
+        self.environment = environment
+        self.directory = directory
+        self.call = call
         self.history = history = PROGRAM.history(directory) if call else History()
-        self.choice: Choice | None = None
-        self.earlier: list[Record] = []  # on rank 0
-        self.doubt = ""  # why the restored state can't be the result, if no step follows
         self.histories: Histories | None = None
         self.is_trainer = call is not None
         self.reads_plan = not (history.has_trained and environment.context is not None)
-        self._run, self._is_open, self._first_step = run, False, 0
-        described = call or TrainerCall(parts={"Session": arguments})
-        run.sizes.change(epoch_steps=described.epoch_steps)
-        self.comparison = Comparison(run, environment, described, history)
-        self._now = self.comparison.now
-        attach = environment.context is not None and environment.config.launch.attach
-        self.record = Record(identity=self._now, launch=launch_of(environment), attach=attach)
+        self._run = run
+        self._described = call or call_of_session(run, environment, arguments or {})
+        run.sizes.change(epoch_steps=self._described.epoch_steps)
+        self.comparison = Comparison(run, environment, self._described, history)
+        self.new_values = NewValues(run.training)
+
+        # The records.
+        context = environment.context
+        self.record = Record(
+            identity=self.comparison.now,
+            launch=launch_of(environment),
+            attach=context is not None and environment.config.launch.attach,
+            command=command_of(environment),
+            run_seed=context.formation.seed if context else 0,
+        )
+        self.earlier: list[Record] = []  # on rank 0
         self._saved: list[Record] = [] if self.reads_plan else history.records
-        self._own: Record | None = None  # as it was saved
+        self._own: Record | None = None  # the restored state's, as it was saved
         self._own_last_step = 0
-        self._notes: list[str] = []
+        self._first_step = 0
         self._encoded: tuple[Record, bytes] | None = None
+
+        # The choice, and what is left to do about it.
+        self.choice: Choice | None = None
+        self._is_open = False
+        self._has_refused = False
+        self._chooser: Chooser | None = None  # on the rank that has chosen
+        self._unconfirmed: RestoreBarrier | None = None  # until a Session's loop confirms it
+        self._held: list[str] = []  # messages about the restore, while it is doubtful
 
     @property
     def only_restores(self) -> bool:
@@ -146,8 +135,14 @@ class Experiment(Owner):
         return bool(self.choice and self.choice.finished)
 
     @property
+    def follows_another(self) -> bool:
+        """Whether its snapshots will replace those of another run or trainer."""
+        is_other = self.choice and (self.choice.source is not Source.NEWEST or self.choice.branch)
+        return bool(is_other and self.history.step)
+
+    @property
     def last_step(self) -> int:
-        """The run's step at which this trainer has trained last."""
+        """The directory's step at which this trainer has trained last."""
         return self._own_last_step if self.only_restores else self._run.step
 
     def claimed_directory(self) -> Path:
@@ -157,7 +152,7 @@ class Experiment(Owner):
         return claim.path if claim else Path(self.directory)
 
     def end(self, *, in_step: bool = False) -> None:
-        """The trainer has finished, perhaps ``in_step``: with one that is yet to be counted.
+        """Training has finished, perhaps ``in_step``: with one that is yet to be counted.
 
         If a lower limit has left it no step, it may yet go on.
         """
@@ -181,23 +176,24 @@ class Experiment(Owner):
         """See :meth:`Owner.admits`."""
         saved = records.decode(small["experiment"]) if "experiment" in small else []
         if self._is_open:  # a rollback in place
-            if saved and self.history.has_trained and saved[-1].number != self.record.number:
-                raise StateError(f"step {small['step']} is of {saved[-1].name}: launch again")
-            self.doubt = ""
+            if saved and self.follows_another and saved[-1].number != self.record.number:
+                raise StateError(f"the state to restore is of {saved[-1].name}: launch again")
             self._follow_size(small, saved)
             return True
+        self.comparison.see_objects(small["state"].get("objects", {}))
+        own = saved[-1] if saved else record_of_release(small, self.comparison.now)
         if self.choice is None or self.choice.source is not Source.CHECKPOINT:
             if self.reads_plan:
                 known = self.history.records if self.history.step == small["step"] else []
-                self._saved = known or saved or [Record(identity=self._now)]
+                self._saved = known or [*saved[:-1], own]
                 self.history.step = small["step"]
             if self._choose(barrier, read) is not Source.NEWEST:
                 return False
-        self._own, self.doubt = saved[-1] if saved else None, ""
+        self._own = own
         self._own_last_step = small["step"]
         self._follow_size(small, saved)
-        if self._own is not None:
-            self._check(self._own, small["step"] - self._own.offset, read)
+        self._check(own, small["step"] - own.offset, read)
+        self.new_values.remember(self.choice.applied if self.choice else ())
         return True
 
     def _follow_size(self, small: Mapping[str, Any], saved: list[Record]) -> None:
@@ -212,8 +208,7 @@ class Experiment(Owner):
         if self._is_open:
             return None
         if not self._saved:
-            self.history.used.clear()  # the directory may have been emptied
-            self.choice, self.history.step = Choice(Source.NONE), 0
+            self._start_first_run()
         elif self.choice is None and not self.reads_plan:
             self._choose(progress.barrier, None)
         if self.choice is None:
@@ -228,9 +223,41 @@ class Experiment(Owner):
                 return restore(training, found, training.rank, training.topology())
         except (CorruptionError, RestoreError) as error:  # the planned state is not to blame
             raise StateError(
-                f"the checkpoint of trainer {self.choice.number} can't be restored ({error}): "
-                f"delete {path} to have that trainer start over"
+                f"the earlier run's checkpoint can't be restored ({error}): delete {path} to have "
+                "that trainer or Session start over"
             ) from None
+
+    def _start_first_run(self) -> None:
+        context = self.environment.context
+        is_rank = context is None or not (context.formation.standby or context.formation.restarts)
+        if self.environment.config.launch.run.isdigit() and is_rank:
+            self.refuse(messages.no_such_run(self.environment, []))
+        if self.environment.config.launch.run == "continue" and not (
+            context or self.environment.rank
+        ):
+            note("launch.run=continue has found no saved run, so this one starts at step 0")
+        self.history.used.clear()  # the directory may have been emptied
+        self.history.step = 0
+        self.choice = Choice(Source.NONE)
+
+    def restore_failed(self, error: StateError) -> str:
+        """See :meth:`Owner.restore_failed`.  A new run needs no saved state that fits."""
+        choice, own = self.choice, self._own
+        if self._is_open or choice is None or own is None or self._situation(own).restart:
+            return str(error)
+        if choice.why_new and choice.next_number:
+            self._start_again(StartRequest(choice.next_number, choice.why_new))
+        if self._has_refused:
+            return str(error)
+        how = messages.new_run(self.environment, in_full=True)
+        return f"{error}. To start a new run from step 0, {how}"
+
+    def say(self, text: str) -> None:
+        """See :meth:`Owner.say`."""
+        if self.choice is not None and self.choice.doubtful:
+            self._held.append(text)
+        else:
+            note(text)
 
     def opened(self) -> None:
         """See :meth:`Owner.opened`."""
@@ -238,14 +265,12 @@ class Experiment(Owner):
             return
         run, history, own = self._run, self.history, self._own
         choice = self.choice = self.choice or Choice(Source.NONE)
-        self._is_open = self.reads_plan = True
-        if own is not None:
-            self.record = self._continued(own)
-        else:
-            identity = self.comparison.described(None, Situation())
-            self.record = replace(self.record, identity=identity)
+        self._is_open = True
+        self.reads_plan = True
+        self.record = self._begun() if own is None else self._continued(own)
         if choice.source is Source.NEWEST:
-            self.earlier, offset = self._saved[:-1], self.record.offset
+            self.earlier = self._saved[:-1]
+            offset = self.record.offset
         else:
             self.earlier = self._saved
             offset = history.step - (run.step - own.offset if own else 0)
@@ -255,222 +280,274 @@ class Experiment(Owner):
             )
         if self.environment.rank:
             self.earlier = []
-        run.step_offset, self._first_step = offset, run.step
+        run.step_offset = offset
+        self._first_step = run.step
         if run.total_steps is not None:
             run.total_steps += offset
         if choice.finished:
             run.total_steps = min(run.step, run.total_steps or run.step)
+        self.new_values.apply()
         self.comparison.release()
-        for text in self._notes:
-            note(text)
-        if self.call is not None:  # a Session's loop may yet be refused
-            self.comparison.name_differences(trains=not choice.finished)
+        if not choice.preliminary and (self.is_trainer or own is None):
+            self._go_on(choice)
+
+    def _begun(self) -> Record:
+        """The record of a run that starts now."""
+        record = replace(self.record, identity=self.comparison.described(None, Situation()))
+        if self.environment.config.launch.run != "new":
+            return record
+        history = self.history
+        history.token = (
+            history.token or (self._chooser and self._chooser.token()) or secrets.token_hex(8)
+        )
+        return replace(record, token=history.token, begun_by=record.command.digests)
 
     def _continued(self, own: Record) -> Record:
         """``own`` updated for this launch.  The weights stay those that training began with."""
+        facts = self.comparison.facts(own.number)
+        if self.is_finished and facts.other_result:  # nothing is trained with this launch's values
+            return own
         accepted, weights = own.accepted, self.comparison.weights
-        if weights and own.identity.weights != self._now.weights:
+        if weights and own.identity.weights != facts.now.weights:
             accepted = tuple(dict.fromkeys((weights.digest, *accepted)))[:_ACCEPTED_MAX]
-        data = self._now.data or own.identity.data
-        now = self.comparison.described(own, self._situation(own))  # as read before the restore
+        now = self.comparison.described(own, facts.situation)  # as read before the restore
+        data = now.data or own.identity.data
+        # An earlier version may have trained on with saved values, and that goes on.
+        kept = {} if self._run.training.hyperparameters.overridden else own.in_effect
+        before = own.identity.configuration
         return replace(
             own,
-            identity=replace(now, weights=own.identity.weights, data=data),
+            identity=replace(now, weights=own.identity.weights or now.weights, data=data),
             launch=self.record.launch,
             attach=self.record.attach,
+            command=self.record.command,
+            run_seed=self.record.run_seed,
             accepted=accepted,
-            in_effect=self._in_effect(own),
+            in_effect={
+                k: one for k, one in kept.items() if now.configuration.get(k) == before.get(k)
+            },
+            last_step=-1,
             ended=self.is_finished,
             returned=False,
         )
-
-    def _in_effect(self, own: Record) -> dict[str, str]:
-        return own.in_effect if self._situation(own).restart else self.comparison.overruled()
 
     # ---- rank 0's choice
 
     def _choose(self, barrier: RestoreBarrier, read: ReadSaved | None) -> Source | None:
         """Get rank 0's choice of the state to restore; None if rank 0 has failed."""
-        self._notes = []
-        if self.call is None:
-            self.choice = Choice()
+        if self.call is None and self._situation(self._saved[-1]).restart:
+            self.choice = Choice(number=self._saved[-1].number)
             return Source.NEWEST
-        can_switch = barrier.connects(self.environment.world_size)
-        shared = barrier.share(
-            lambda: msgspec.json.encode(self._decide(read, can_switch=can_switch)),
-            first=self.environment.rank == 0,
-        )
-        self.choice = msgspec.json.decode(shared, type=Choice) if shared else None
-        if self.choice and self.choice.refusal:
-            self.refuse(self.choice.refusal)
-        if self.choice and self.choice.histories and self.histories is not None:
-            self.histories.enter(self.choice.histories)
-        return self.choice.source if self.choice else None
+        connected = barrier.connects(self.environment.world_size)
 
-    def _decide(self, read: ReadSaved | None, *, can_switch: bool) -> Choice:
-        assert self.call is not None
-        newest, now = self._saved[-1], self._now
-        copies = () if newest.ended else records.read_trainers(self.directory)
-        if any(one.returned and one.number == newest.number for one in copies):
-            newest = self._saved[-1] = replace(newest, returned=True)
-        outputs = Outputs.read(self.directory)
-
-        def compare(record: Record, situation: Situation) -> Changes:
-            changes = self.comparison.changes(record, situation, read if record is newest else None)
-            if situation.restart or changes.loop or changes.output or changes.settings:
-                return changes
-            return changed(changes, gone=self._missing_output(record, outputs))
-
-        match = _best(self._saved, now, self.call, self.history, self.environment, compare)
-        if match is not None and match.verdict is Verdict.REFUSED:
-            saved, changes = match.record, match.changes
-            text = messages.refusal(self.environment, saved, changes, complete=saved.ended)
-            return Choice(refusal=text)
-        choice = self._choice_for(match, can_switch=can_switch)
-        if choice.finished and match and (output := outputs.trainers.get(choice.number)):
-            folder = output.located(match.record.identity.output, now.output)
-            choice = replace(choice, folder=folder)
-        if self.histories is None or choice.refusal or not can_switch:
-            return choice
-        numbers = {one.number for one in self._saved}
-        replaced = numbers if outputs.script_ended else self._replaced()
-        chosen = self.histories.choose(choice.number, numbers, self.history.used, replaced)
-        return replace(choice, histories=chosen)
-
-    def _missing_output(self, saved: Record, outputs: Outputs) -> str:
-        """A script that asks to resume from its own checkpoint does not mean to start afresh."""
-        assert self.call is not None
-        resumes = self.call.expects_state and self.call.skips_checkpoint
-        output = outputs.trainers.get(saved.number)
-        if resumes or output is None or not (saved.ended and is_on(FINGERPRINTS)):
-            return ""
-        return output.missing(output.located(saved.identity.output, self._now.output))
-
-    def _replaced(self) -> set[int]:
-        """The earlier launches' trainers that a new one stands instead of, and does not follow."""
-        now, is_first = self._now, not self.history.count
-        newest = {one.number: one for one in self._saved if one.number not in self.history.used}
-        return {
-            number
-            for number, one in newest.items()
-            if one.launch != self.record.launch and one.identity.loop == now.loop
-            if is_first or is_same_output(one.identity, now)
-        }
-
-    def _choice_for(self, match: Match | None, *, can_switch: bool) -> Choice:
-        assert self.call is not None
-        newest, now = self._saved[-1], self._now
-        number = max(one.number for one in self._saved) + 1
-        choice, why = Choice(Source.NONE, number), "it has no state in this run yet"
-        if match is not None and match.verdict is Verdict.OWN:
-            own, path = match.record, _checkpoint_of(match.record, self.directory)
-            finished = own.ended and (match.situation.restart or not is_extended(own.identity, now))
-            finished &= not self.environment.config.fleet.coordinator  # the groups decide
-            has_loaded = self.call.expects_state is False and self.call.from_checkpoint
-            if own is newest and self.reads_plan and not has_loaded:
-                return Choice(Source.NEWEST, own.number, finished=finished)
-            if path and not has_loaded:
-                choice = Choice(Source.CHECKPOINT, own.number, path, finished)
-            else:
-                choice, why = Choice(Source.NONE, own.number), "it has no checkpoint"
-        elif match is not None and not match.changes.loop:
-            why = f"it differs from the saved {match.record.name}: {match.changes}"
-        if obstacle := self._obstacle(choice, can_switch=can_switch):
-            return Choice(refusal=f"{self._name(choice)} can't start: {why}, and {obstacle}")
-        self._notes.append(self._beginning(choice, why, match))
-        return choice
-
-    def _obstacle(self, choice: Choice, *, can_switch: bool) -> str:
-        assert self.call is not None
-        new_run = messages.new_run(self.environment)
-        if self.environment.config.fleet.coordinator or not can_switch:
-            return f"this job can't change to another trainer: {new_run}"
-        if choice.source is Source.CHECKPOINT:
-            return ""
-        if self.call.expects_state and self.call.skips_checkpoint:
-            return f"its own checkpoint was left out in favour of the run's: {new_run}"
-        place = self._now.position, self._now.loop, self.record.launch
-        same = [r for r in self._saved if (r.identity.position, r.identity.loop, r.launch) == place]
-        if self.environment.context is not None and len(same) >= _REPEATS_MAX:
-            return (
-                f"that has happened in {len(same)} restarts in a row: give it the same output "
-                "folder and data in each start, or launch again"
+        def compare(record: Record, situation: Situation) -> Facts:
+            return self.comparison.compare(
+                record, situation, read if record is self._saved[-1] else None
             )
-        return ""
 
-    def _name(self, choice: Choice) -> str:
-        return replace(self.record, number=choice.number).name
+        def choose() -> bytes:
+            self._chooser = self._new_chooser(connected=connected)
+            return msgspec.json.encode(self._chooser.choose(compare))
 
-    def _beginning(self, choice: Choice, why: str, match: Match | None) -> str:
-        name, step = self._name(choice), self.history.step
-        if choice.finished:
-            return f"{name} has finished before, and gets its final state from {choice.path}"
-        if choice.path:
-            return f"{name} continues from {choice.path}, as step {step} of the run"
-        text = f"{name} starts from its beginning, as step {step} of the run"
-        if match is None or (match.verdict is Verdict.OTHER and match.changes.loop):
-            return text
-        return f"{text}, because {why}. The saved state is kept"
+        shared = barrier.share(choose, first=self.environment.rank == 0)
+        self.choice = msgspec.json.decode(shared, type=Choice) if shared else None
+        if self.choice is None:
+            return None
+        self._follow(self.choice)
+        self._unconfirmed = barrier if self.choice.preliminary else None
+        return self.choice.source
+
+    def _new_chooser(self, *, connected: bool) -> Chooser:
+        newest, call = self._saved[-1], self._described
+        # The last snapshot may have been taken before it was known to be the last.
+        for copy in () if newest.ended else records.read_trainers(self.directory)[-1:]:
+            if copy.returned and copy.number == newest.number:
+                has_ended = not copy.identity.trainer and copy.last_step == self.history.step
+                self._saved[-1] = replace(newest, returned=True, ended=has_ended)
+        total_steps: float | None = self._run.total_steps
+        if (
+            total_steps is None
+            and call.epoch_steps
+            and (epochs := next(filter(None, call.limits or ()), 0))
+        ):
+            total_steps = call.epoch_steps * epochs
+        chooser = Chooser(
+            self.environment,
+            self.directory,
+            call,
+            self.history,
+            self.comparison.now,
+            self._saved,
+            step=self.history.step,
+            total_steps=total_steps,
+            connected=connected,
+        )
+        chooser.histories = self.histories
+        chooser.reads_plan = self.reads_plan
+        return chooser
+
+    def _follow(self, choice: Choice) -> None:
+        """Returns only if this start of the script goes on."""
+        if choice.refusal:
+            self.refuse(choice.refusal)
+        if choice.request is not None:
+            self._start_again(choice.request, choice.histories)
+        if choice.histories and self.histories is not None:
+            self.histories.enter(choice.histories)
+
+    def _start_again(self, request: StartRequest, histories: bytes = b"") -> NoReturn:
+        link = launcher()
+        assert link is not None
+        run = "a new run" if request.reason else "an earlier run"
+        error = NewStartError(f"running the script again, for {run}", request)
+        if self.histories is not None:
+            if histories:
+                self.histories.enter(histories, error)
+            self.histories.put_back()
+        link.fail(error)
+
+    def _go_on(self, choice: Choice) -> None:
+        """The choice is final: say so."""
+        if choice.branch:
+            self.earlier = self._saved if self.environment.rank == 0 else []
+            self.record = replace(
+                self.record, number=choice.branch, first_step=self.history.step, checkpoint=None
+            )
+        if choice.text and self.environment.rank == 0:
+            note(choice.text)
+            if choice.report is not None and (link := launcher()) is not None:
+                shown = bool(_TEES_STDERR.match(self.environment.config.launch.tee))
+                link.report_choice(choice.text, changed(choice.report, shown=shown))
+        self._say_held()
+        if self._own is not None:  # for the restart check
+            changes = self.comparison.facts(self._own.number).changes
+            NOTES.extend(
+                Note(Severity.CHANGED, one.name) for one in (*changes.values, *changes.drift)
+            )
+
+    def _say_held(self) -> None:
+        if self.choice is not None:
+            self.choice = replace(self.choice, doubtful=False)
+        while self._held:
+            note(self._held.pop(0))
 
     # ---- each rank's check
 
     def _check(self, saved: Record, own_step: int, read: ReadSaved) -> None:
+        """Other ranks may hold other weights or data than rank 0, which has compared its own."""
         assert self.choice is not None
-        situation = self._situation(saved)
-        changes, total = self.comparison.changes(saved, situation, read), self._run.total_steps
-        if changes.model:
+        facts = self.comparison.compare(saved, self._situation(saved), read)
+        if facts.changes.model:
             return  # the restore says which parameter differs
-        if stands_in(changes, situation):
-            self.doubt = messages.refusal(self.environment, saved, changes, complete=True)
-        complete = self.choice.finished or (total is not None and total <= own_step)
-        if self.doubt and complete:
-            self.refuse(self.doubt)
-        if changes.frozen.loaded or changes.meaning:
-            self.refuse(messages.refusal(self.environment, saved, changes, complete=False))
-        if changes.frozen and self.comparison.speaks:
-            self._notes.append(messages.frozen_replaced(self.environment, changes.frozen))
-        self.comparison.restores_with(changes, situation, complete=complete)
+        total = self._run.total_steps
+        if self.is_trainer and (self.choice.finished or (total is not None and total <= own_step)):
+            self._require_result(facts)
+        if facts.other_meaning:
+            self.refuse(messages.refusal(self.environment, facts, OTHER_MEANING))
+        if facts.changes.frozen and (
+            self.environment.rank == 0 or STAGE in self._run.training.objects
+        ):
+            self.say(messages.frozen_replaced(self.environment, facts.changes.frozen))
+
+    def _require_result(self, facts: Facts) -> None:
+        """No step follows: the saved state must be what this rank's data and weights would give."""
+        assert self.choice is not None
+        changes = facts.changes
+        is_other = changes.data or changes.content or facts.loaded_weights or facts.unknown_weights
+        if not is_other or facts.asks_to_continue:
+            return
+        if self.choice.next_number:
+            why = messages.why_new(facts, FINISHED_OTHERWISE)
+            self._start_again(StartRequest(self.choice.next_number, why))
+        self.refuse(messages.refusal(self.environment, facts, messages.COMPLETE))
 
     def check_late(self, change: str) -> None:
-        """Raise StateError if a complete trainer's loader, which it creates only after the restore,
-        shows this ``change`` of its dataset."""
+        """A complete trainer's loader, which it creates only after the restore, shows this
+        ``change`` of its dataset.  Returns only if the result stands all the same."""
         own, world_size = self._own, self.environment.world_size
         if change and own and own.identity.world_size == world_size and is_on(FINGERPRINTS):
-            changes = Changes(data=f"the dataset {change}")
-            self.refuse(messages.refusal(self.environment, own, changes, complete=True))
+            facts = self.comparison.facts(own.number)
+            self._require_result(changed(facts, changes=Changes(data=f"the dataset {change}")))
 
     def refuse(self, text: str) -> NoReturn:
         """Raise StateError, and leave the saved experiment's files as they were."""
-        self.comparison.unnamed = Changes()
+        self._unconfirmed = None
+        self._has_refused = True
         if self.histories is not None:
             self.histories.put_back()
         raise StateError(text)
+
+    def _situation(self, saved: Record) -> Situation:
+        restart = not is_later_launch(self.environment, saved.launch)
+        return changed(situation_of(self.environment, self._described), restart=restart)
 
     # ---- a Session's loop
 
     def loop_began(self) -> None:
         """Record what the loop reads."""
-        own, identity = self._own, self.record.identity
+        identity = self.record.identity
         if self.call is None and not (self.skips_loop or identity.loop_values):
-            values = self.comparison.loop_values(own, self._situation(own) if own else Situation())
-            self.record = replace(
-                self.record,
-                identity=replace(identity, loop_values=values or {}),
-                in_effect=self._in_effect(own) if own else {},
+            identity = replace(identity, **self.comparison.loop_began(self.epochs))
+            self.record = replace(self.record, identity=identity)
+
+    def confirm(self, *, trains: bool) -> bool:
+        """A Session's loop ``trains``, or has ended without a step: make the choice final.
+
+        Returns whether the Session trains on an earlier launch's state from now on.
+        """
+        first, own, barrier = self.choice, self._own, self._unconfirmed
+        if first is None or own is None or self.is_trainer or self.skips_loop:
+            return False
+        self._unconfirmed = None
+        if barrier is None:  # a restart
+            self._go_on(Choice())
+            return False
+
+        def confirm() -> bytes:
+            assert self._chooser is not None
+            return msgspec.json.encode(
+                self._chooser.confirm(first, self._compare_again, trains=trains)
             )
 
-    def require_same(self) -> None:
-        """The loop has ended without a step: raise StateError if it is not the saved run's."""
-        if self.doubt:
-            self.refuse(self.doubt)
-        own = self._own
-        if self.call is not None or self.skips_loop or own is None or self._situation(own).restart:
-            return
-        if text := self.comparison.refusal_of_loop(own):
-            self.refuse(text)
+        shared = barrier.announce(Point.CONFIRMED, confirm, first=self.environment.rank == 0)
+        choice = msgspec.json.decode(shared, type=Choice) if shared else first
+        self._follow(choice)
+        self.choice = replace(first, branch=choice.branch, preliminary=False)
+        facts = self.comparison.facts(own.number)
+        if not trains and choice.report is not None and choice.report.outcome == "restored":
+            self._require_result(facts)
+        self._go_on(choice)
+        if (
+            trains
+            and self.environment.rank == 0
+            and not (facts.is_excused or facts.situation.overrides)
+        ):
+            self.new_values.watch(facts.changes.values)
+        return trains
 
-    def _situation(self, saved: Record) -> Situation:
-        return _situation(saved, self.call or TrainerCall(), self.history, self.environment)
+    def _compare_again(self, record: Record, situation: Situation) -> Facts:
+        return self.comparison.facts(record.number, situation)
+
+    def before_first_update(self) -> None:
+        """The loop was trusted to set the optimizer's new values: refuse to go on if it has not."""
+        if self._own is not None and self.new_values.are_ignored():
+            facts = self.comparison.facts(self._own.number)
+            newest = not (self.choice and self.choice.path)
+            self.refuse(messages.refusal(self.environment, facts, IGNORED, newest=newest))
+
+    def leave_unconfirmed(self) -> None:
+        """The script ends or closes its Session, and its loop has not got as far as a step."""
+        barrier, own = self._unconfirmed, self._own
+        self._unconfirmed = None
+        if barrier is None or own is None or self.environment.rank:
+            return
+        barrier.release(Point.CONFIRMED)
+        facts, step = self.comparison.facts(own.number), self._own_last_step - own.offset
+        text = messages.without_loop(self.environment, facts, step)
+        if not text and self._run.finished and self.environment.context is None:
+            text = messages.restored(self.environment, facts, step)
+        self._held[:0] = [text] * bool(text)
+        self._say_held()
 
 
 def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) -> bool:
@@ -490,52 +567,14 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
         return step >= 0 and not is_outdated
     now = Identity(**place_of(call, history.count, environment))
 
-    def compare(record: Record, situation: Situation) -> Changes:
-        before = as_trained(record, situation)
-        known = before.configuration and before.configuration | call.configuration  # so far
-        return changes_of(before, replace(now, configuration=known), situation)
+    def compare(record: Record, situation: Situation) -> Facts:
+        before = record.identity.configuration | record.in_effect
+        so_far = replace(now, configuration=before and before | call.configuration)
+        return Facts(record, so_far, changes_of(record, so_far, situation), situation)
 
-    match = _best(saved, now, call, history, environment, compare)
-    if match is None or match.verdict is Verdict.OTHER:
+    chooser = Chooser(environment, folder, call, history, now, saved, step=step)
+    chooser.reads_plan = not is_outdated
+    match = chooser.match(compare)
+    if match is None or match.verdict is OTHER:
         return False
-    is_planned = match.record is saved[-1] and not is_outdated
-    return is_planned or bool(_checkpoint_of(match.record, folder))
-
-
-def _situation(
-    saved: Record, call: TrainerCall, history: History, environment: RankEnvironment
-) -> Situation:
-    return Situation(
-        restart=not is_later_launch(environment, saved.launch),
-        seeded=environment.context is not None,
-        retrained=bool(history.trained - {saved.number}),
-        overrides=call.overrides,
-    )
-
-
-def _best(
-    saved: list[Record],
-    now: Identity,
-    call: TrainerCall,
-    history: History,
-    environment: RankEnvironment,
-    compare: Callable[[Record, Situation], Changes],
-) -> Match | None:
-    matches = []
-    for record in {one.number: one for one in saved}.values():
-        situation = _situation(record, call, history, environment)
-        if record.number in history.used and environment.context is not None:
-            continue
-        changes = compare(record, situation)
-        verdict = judge(record, now, changes, situation)
-        # Under plain python, as in a notebook, the same call may be made again to continue.
-        again = not changes.texts() or is_extended(record.identity, now)
-        if record.number not in history.used or again:
-            matches.append(Match(record, changes, situation, verdict))
-    return best_match(matches, now)
-
-
-def _checkpoint_of(record: Record, directory: str) -> str:
-    """The manifest of a trainer that another one has followed; empty if there is none."""
-    found = DurableStore(directory).versions() if record.checkpoint else ()
-    return next((str(one.path) for one in found if one.key == record.checkpoint), "")
+    return chooser.path_of(match.facts.record) is not None

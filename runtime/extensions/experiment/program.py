@@ -26,6 +26,8 @@ class TrainerCall:
     name: str = ""
     loop: dict[str, str] = field(default_factory=dict)
     output: str = ""
+    other_outputs: dict[str, str] = field(default_factory=dict)  # of a Session
+    packages: set[str] = field(default_factory=set)  # that define the trainer's classes
     limits: list[float | None] | None = None  # as the user has given them; None: total_steps
     settings: dict[str, Any] = field(default_factory=dict)  # as earlier releases have read them
     # A description of the settings that are known before the trainer is set up.  Needs ``limits``.
@@ -53,6 +55,7 @@ class History:
     has_trained: bool = False  # so that the restore plan is outdated
     trained: set[int] = field(default_factory=set)  # the numbers of those that had steps left
     step: int = 0  # the run's newest
+    token: str = ""  # of this process's trainers, if they were begun with --new
     written: set[str] = field(default_factory=set)  # the models' attributes that training changed
     snapshot: VersionId | None = None  # the newest, if all nodes hold it and can write it
 

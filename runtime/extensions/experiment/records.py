@@ -32,14 +32,19 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     position: int = 0  # how many trainers the process had before
     output: str = ""  # absolute
     output_from_run: str = ""  # relative to the run directory, in case both are moved
+    other_outputs: dict[str, str] = {}  # a Session's further folders and files, by their names
     limits: list[float | None] = []  # the settings that end training
     directory: str = ""  # the working directory
     settings: dict[str, str] = {}  # the few hyperparameters that earlier releases have recorded
     configuration: dict[str, str] = {}  # a description of all that was set up
     loop_values: dict[str, str] = {}  # one of a Session's loop, once that has begun
+    resolves_calls: bool = False  # False: those two have the code digests of version 0.5.0
+    libraries: dict[str, str] = {}  # their versions
     seed: str = ""
     batch: str = ""
-    data: dict[str, Any] = {}
+    data: dict[str, Any] = {}  # a summary, from a few samples
+    content: str = ""  # a digest of all of it
+    uncompared: str = ""  # what that lacks, in words
     topology: str = ""
     world_size: int = 0
     weights: bytes = b""  # before any restore
@@ -72,12 +77,16 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def name(self) -> str:
-        """For messages, such as "trainer 2 (Trainer, fold=1, output out1)"."""
+        """For messages: "run 2 (output out)", or in a program of several trainers "trainer 2
+        (Trainer, fold=1, output out1)"."""
         one = self.identity
-        parts = [one.trainer or "Session", *(f"{key}={value}" for key, value in one.loop.items())]
+        is_one_of_several = bool(one.loop or one.position)
+        parts = [one.trainer] if is_one_of_several else []
+        parts += [f"{key}={value}" for key, value in one.loop.items()]
         if one.output:
             parts.append(f"output {_distinct_part(one)}")
-        text = f"trainer {self.number} ({', '.join(parts)})"
+        text = f"{'trainer' if is_one_of_several else 'run'} {self.number}"
+        text += f" ({', '.join(parts)})" if parts else ""
         return "".join(character if character.isprintable() else "?" for character in text)
 
     def covers(self, step: int) -> bool:

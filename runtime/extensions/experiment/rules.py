@@ -1,204 +1,235 @@
-"""Whether saved state belongs to the Session or trainer that is about to train.  No I/O."""
+"""The rules that say which saved run a launch continues.  No I/O.
+
+:func:`nearest` finds the saved run to compare the launch with, and the first row of :data:`RULES`
+that applies decides.  ``docs/generate_rules.py`` writes the manual's table from those rows.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 
-from ftrain.runtime.extensions.experiment.differences import CALLBACK, Difference, listed
-from ftrain.runtime.extensions.experiment.records import Identity, Record
-
-_NAMES_SHOWN = 2
-
-
-class Origin(Enum):
-    """Where the script has got weights that differ from the saved run's initial ones."""
-
-    LOADED = auto()
-    RANDOM = auto()  # the first launch loaded them, and this one has left that out
-    UNKNOWN = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class OtherWeights:
-    """Parameters that differ from the saved run's initial ones."""
-
-    names: tuple[str, ...] = ()
-    origin: Origin = Origin.UNKNOWN
-
-    def __bool__(self) -> bool:
-        return bool(self.names)
-
-    def __str__(self) -> str:
-        more = len(self.names) - _NAMES_SHOWN
-        return ", ".join(self.names[:_NAMES_SHOWN]) + f" and {more} more" * (more > 0)
-
-    @property
-    def meant(self) -> bool:
-        """Whether the script may want to train from these weights."""
-        return bool(self.names) and self.origin is not Origin.RANDOM
-
-    @property
-    def loaded(self) -> bool:
-        """Whether the script has loaded these weights, and so surely wants to train from them."""
-        return bool(self.names) and self.origin is Origin.LOADED
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Changes:
-    """How an identity differs from a saved one.  A text is empty if that part does not."""
-
-    loop: str = ""
-    trainer: str = ""
-    output: str = ""
-    model: str = ""
-    data: str = ""
-    settings: str = ""
-    differences: tuple[Difference, ...] = ()  # that ``settings`` lists
-    gone: str = ""  # output of a finished trainer
-    seed: str = ""
-    batch: str = ""
-    limits: str = ""
-    frozen: OtherWeights = field(default_factory=OtherWeights)
-    trainable: OtherWeights = field(default_factory=OtherWeights)
-
-    def texts(self) -> list[str]:
-        """Descriptions of the changes, for a message."""
-        frozen = self.frozen and f"the frozen weights {self.frozen}"
-        trainable = self.trainable and f"the initial weights {self.trainable}"
-        found = (self.loop, self.trainer, self.model, frozen, trainable, self.data, self.output)
-        rest = (self.settings, self.seed, self.batch, self.gone)
-        return [str(one) for one in (*found, *rest) if one]
-
-    @property
-    def meaning(self) -> str:
-        """The settings under which the saved weights would compute something else."""
-        return listed([one for one in self.differences if one.changes_meaning])
-
-    @property
-    def edited(self) -> bool:
-        """Whether a setting differs that a user has chosen for a launch."""
-        return bool(self.settings or self.seed or self.batch)
-
-    def __str__(self) -> str:
-        return "; ".join(self.texts() or [self.limits])
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Situation:
-    """What else is known when a record is compared."""
-
-    restart: bool = False  # the record is of this launch, so that nobody has edited the experiment
-    seeded: bool = True  # random initial weights repeat, as they do under ftrain launch
-    retrained: bool = False  # an earlier trainer has just trained, and may have made the weights
-    overrides: bool = False  # the user asks to continue with changed hyperparameters
+from ftrain._compat import moved_names
+from ftrain.runtime.extensions.experiment.facts import Facts, Folder, Limit
 
 
 class Verdict(Enum):
-    """What becomes of a record's state."""
+    """What becomes of a saved run."""
 
-    OWN = auto()  # it is restored
-    OTHER = auto()  # it is kept for another trainer
-    REFUSED = auto()  # it may be either
-
-
-def is_extended(saved: Identity, now: Identity) -> bool:
-    """Whether a limit was raised, or replaced by one of another kind."""
-    pairs = zip(saved.limits, now.limits, strict=False)
-    return any(old != new and (old is None or new is None or new > old) for old, new in pairs)
+    OWN = auto()  # the launch continues it, or gets its result
+    OTHER = auto()  # the launch starts from step 0, and the saved run is kept
+    REFUSED = auto()  # the user has to say which
 
 
-def is_shortened(saved: Identity, now: Identity) -> bool:
-    """Whether a limit was lowered.  One of 0 asks for no training, as for an export."""
-    pairs = zip(saved.limits, now.limits, strict=False)
-    return any(old is not None and new is not None and 0 < new < old for old, new in pairs)
+OWN, OTHER, REFUSED = Verdict
+
+# The reasons that are given in several places.
+HAS_NEW = "it has --new"
+FINISHED_OTHERWISE = "it differs from {run}, which has finished"
+UNCLEAR = "it may be either the same experiment or another one"
+IGNORED = "continuing would ignore a new value"
+OTHER_MEANING = "the saved weights would give another model than the one that was trained"
 
 
-def stands_in(changes: Changes, situation: Situation) -> bool:
-    """Whether a run that trains no more would pass for training on other data or weights."""
-    weights = changes.frozen, changes.trainable
-    unknown_counts = situation.seeded and not situation.restart
-    return bool(changes.data) or any(w.loaded or (w.meant and unknown_counts) for w in weights)
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """One row of the table.  A verdict of None passes the decision on to the next rows."""
+
+    launch: str  # the row's description in the manual
+    applies: Callable[[Facts], bool]
+    unfinished: Verdict | None
+    finished: Verdict | None
+    reason: str = ""  # for the user: why the launch starts from step 0 or is refused
+
+    def verdict(self, facts: Facts) -> Verdict | None:
+        """What this row decides, if anything."""
+        verdict = self.finished if facts.finished else self.unfinished
+        return verdict if verdict is not None and self.applies(facts) else None
 
 
-def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) -> Verdict:
-    """Unfinished state is given up only for a clear reason, since that loses its steps.  Finished
-    state is used only if nothing speaks against it, since no step would show a mistake."""
-    if situation.retrained and (changes.frozen.meant or changes.trainable.meant):
-        return Verdict.OTHER
-    is_another = changes.output and len(changes.texts()) > 1 and not _is_branch(changes, situation)
-    elsewhere = changes.loop or changes.trainer or is_another
-    if not (saved.ended or situation.seeded) and changes.texts() == [changes.loop]:
-        return Verdict.OWN  # without a launcher, a script's own loop may continue a paused run
-    if not (saved.ended or (saved.returned and elsewhere)):
-        return _judge_unfinished(saved.identity, now, changes, situation)
-    # A higher limit may come with other callbacks, such as one for early stopping.
-    of_callbacks = [one.name.startswith(CALLBACK) for one in changes.differences]
-    may_continue = situation.overrides or (of_callbacks and all(of_callbacks))
-    if changes.gone or changes.meaning or (changes.settings and not may_continue):
-        return Verdict.OTHER
-    if is_extended(saved.identity, now) and not (situation.restart or elsewhere):
-        return _judge_unfinished(saved.identity, now, changes, situation)
-    if situation.restart:  # a seed may be the time
-        edited = bool(changes.limits or changes.settings)
-    else:
-        edited = changes.edited or bool(changes.limits and is_shortened(saved.identity, now))
-    if elsewhere or changes.output or changes.model or changes.data or edited:
-        return Verdict.OTHER
-    if changes.frozen.loaded or changes.trainable.loaded:
-        return Verdict.OTHER
-    return Verdict.REFUSED if stands_in(changes, situation) else Verdict.OWN
+def _starts_new(facts: Facts) -> bool:
+    is_edited = facts.other_values or facts.other_meaning or facts.changes.limit is Limit.LOWER
+    return facts.asks_new and (is_edited or not facts.situation.is_begun)
 
 
-def _is_branch(changes: Changes, situation: Situation) -> bool:
-    """Whether the user asks to continue with other settings, and has changed nothing else."""
-    rest = replace(changes, output="", settings="", batch="")
-    return situation.overrides and not (situation.restart or changes.meaning or rest.texts())
+def _is_shorter_or_of_other_class(facts: Facts) -> bool:
+    is_other = facts.changes.limit is Limit.LOWER or facts.other_class
+    return facts.changes.folder is Folder.TIME and is_other
 
 
-def _judge_unfinished(
-    saved: Identity, now: Identity, changes: Changes, situation: Situation
-) -> Verdict:
-    # A program that numbers only its remaining folds changes one variable, and nothing else.
-    shared = any(now.loop.get(name) == value for name, value in saved.loop.items())
-    if changes.loop and (len(changes.texts()) > 1 or not shared):
-        return Verdict.OTHER
-    if saved.position != now.position and not (shared and not changes.loop):
-        trial = situation.restart and changes.settings
-        if changes.trainer or changes.output or changes.model or changes.data or trial:
-            return Verdict.OTHER
-    if changes.output and not (situation.restart or _is_branch(changes, situation)):
-        loaded = changes.frozen.loaded or changes.trainable.loaded
-        if changes.edited or changes.trainer or changes.model or changes.data or loaded:
-            return Verdict.OTHER
-    # Data may change on purpose between launches, and random weights between restarts.
-    by_launch = (
-        changes.data if situation.restart else changes.frozen.meant or changes.trainable.meant
-    )
-    is_other = changes.trainer or changes.trainable.loaded or by_launch
-    is_refused = changes.frozen.loaded or changes.meaning or (changes.output and is_other)
-    return Verdict.REFUSED if is_refused else Verdict.OWN
+RULES = (
+    Rule(
+        "Has `--new`, unless the same command has begun the run with the same settings, and you "
+        "have not stopped it by hand",
+        _starts_new,
+        unfinished=OTHER,
+        finished=OTHER,
+        reason=HAS_NEW,
+    ),
+    Rule(
+        "Has another output folder, with other settings, data, loaded weights or another limit. "
+        "With a new job id in the folder, a higher limit does not count. A "
+        "[branch](../guide/checkpoints.md#branch-a-run) is exempt",
+        lambda f: f.is_another_experiment and not (f.is_excused or f.is_branch),
+        unfinished=OTHER,
+        finished=OTHER,
+        reason="it has another output folder and other settings than {run}",
+    ),
+    Rule(
+        "Differs in a setting, the limit, the code that trains, the data or the initial weights",
+        lambda f: f.other_result and not f.is_excused,
+        unfinished=None,
+        finished=OTHER,
+        reason=FINISHED_OTHERWISE,
+    ),
+    Rule(
+        "Lacks the output of a trainer that had finished: it is deleted, replaced, or in another "
+        "folder",
+        lambda f: f.lacks_output and not f.is_excused,
+        unfinished=OTHER,
+        finished=OTHER,
+        reason="it lacks the output of {run}, which has finished",
+    ),
+    Rule(
+        "Gives a trainer that had finished a higher limit, and other code or other settings than "
+        "callbacks. `checkpoint.override_hyperparameters` is exempt",
+        lambda f: f.is_edited_after_end and not f.is_excused,
+        unfinished=OTHER,
+        finished=None,
+        reason=FINISHED_OTHERWISE,
+    ),
+    Rule(
+        "Changes what the weights mean, as `lora_alpha`, `rope_theta` or other loaded frozen "
+        "weights do. This holds with `--continue` too",
+        lambda f: f.other_meaning,
+        unfinished=REFUSED,
+        finished=REFUSED,
+        reason=OTHER_MEANING,
+    ),
+    Rule(
+        "Has another output folder, and initial weights that may be either loaded or random",
+        lambda f: f.is_unclear,
+        unfinished=REFUSED,
+        finished=None,
+        reason=UNCLEAR,
+    ),
+    Rule(
+        "Has `--continue`, is a restart, or joins a running fleet",
+        lambda f: f.is_excused or not f.situation.checks,
+        unfinished=OWN,
+        finished=OWN,
+    ),
+    Rule(
+        "Has a value that the saved state would replace, such as the learning rate or the seed",
+        lambda f: bool(f.changes.ignored),
+        unfinished=REFUSED,
+        finished=None,
+        reason=IGNORED,
+    ),
+    Rule(
+        "Has a lower limit than the steps that the run has trained",
+        lambda f: f.is_beyond_limit,
+        unfinished=REFUSED,
+        finished=None,
+        reason="its limit leaves no step to train",
+    ),
+    Rule(
+        "Has a new time stamp in the folder, and a lower limit or another class of model, loss or "
+        "trainer",
+        _is_shorter_or_of_other_class,
+        unfinished=REFUSED,
+        finished=None,
+        reason=UNCLEAR,
+    ),
+    Rule(
+        "Has another setting, limit, dataset or loaded weights in the same folder",
+        lambda f: f.other_settings or f.other_limit,
+        unfinished=OWN,
+        finished=None,
+    ),
+    Rule(
+        "Has drifted: edited code, a library's upgrade and its new fields, a new job id or time "
+        "stamp, or another folder alone",
+        lambda f: f.has_drifted,
+        unfinished=OWN,
+        finished=OWN,
+    ),
+    Rule(
+        "Differs in nothing, or only in [harmless settings](#harmless-settings), the host, the "
+        "working directory or the number of ranks",
+        lambda _: True,
+        unfinished=OWN,
+        finished=OWN,
+    ),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """A record that was compared."""
+    """The saved run that a launch was compared with, and what the rules say."""
 
-    record: Record
-    changes: Changes
-    situation: Situation
+    facts: Facts
     verdict: Verdict
+    reason: str  # may have "{run}" for its name
 
 
-def best_match(matches: Sequence[Match], now: Identity) -> Match | None:
-    """The own state with the fewest changes; else a refusal; else the nearest other trainer."""
+def decide(facts: Facts) -> Match:
+    """Apply the first rule that has a verdict."""
+    if facts.is_outdated:
+        return Match(
+            facts, OTHER, "an earlier trainer has changed the weights that {run} began with"
+        )
+    rule, verdict = next((one, found) for one in RULES if (found := one.verdict(facts)))
+    if verdict is REFUSED and facts.asks_new:
+        return Match(facts, OTHER, HAS_NEW)
+    if verdict is OTHER and facts.situation.run == str(facts.record.number):
+        return Match(facts, REFUSED, "it asks for that run, but differs from it")
+    return Match(facts, verdict, rule.reason)
 
-    def rank(match: Match) -> tuple[int, ...]:
-        changes, moved = match.changes, match.record.identity.position != now.position
-        count = len(changes.texts()) + bool(changes.limits)
-        is_other = match.verdict is Verdict.OTHER
-        return is_other, count, moved, len(changes.differences), -match.record.number
 
-    own = [one for one in matches if one.verdict is Verdict.OWN]
-    return min(own or matches, key=rank, default=None)
+def nearest(saved: Sequence[Facts]) -> Facts | None:
+    """The run to compare the launch with, of the ``saved`` ones, which are in the order of their
+    last steps.  None: they are all of the program's other trainers."""
+    own = [one for one in saved if not one.of_other_trainer]
+    if not own:
+        return None
+    in_place = [one for one in own if one.record.identity.position == one.now.position]
+    asked = own[0].situation.run
+    candidates = (
+        [one for one in in_place if one.situation.restart]
+        or [one for one in own if asked == str(one.record.number)]
+        or [one for one in own if asked == "new" and (one.situation.is_begun or not one.asks_new)]
+    )
+    if not candidates and asked in ("new", "continue"):
+        # A program that skips its finished trainers calls the next one in another place.
+        return next((one for one in reversed(own) if one in in_place or not one.other_result), None)
+    # A run that was left behind in another folder goes only to a launch that is just like it.
+    candidates = candidates or [
+        one
+        for one in own
+        if one is own[-1] or one.changes.folder is not Folder.OTHER or not one.other_result
+    ]
+    return min(reversed(candidates), key=_distance)
+
+
+def _distance(facts: Facts) -> tuple[int, ...]:
+    """The folder counts first.  Of several runs with other settings, the newest is the nearest."""
+    changes = facts.changes
+    is_elsewhere = changes.folder is Folder.OTHER
+    has_moved = facts.record.identity.position != facts.now.position
+    if facts.other_settings or changes.limit is Limit.LOWER:
+        return is_elsewhere, True, has_moved
+    unseen = bool(changes.content) + facts.unknown_weights + bool(changes.gone)
+    return (
+        is_elsewhere,
+        False,
+        facts.other_limit,
+        unseen,
+        len(changes.drift),
+        has_moved,
+        changes.folder,
+    )
+
+
+__getattr__ = moved_names(__name__)

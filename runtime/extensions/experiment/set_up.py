@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -18,6 +18,8 @@ from ftrain.runtime.extensions.experiment.description import Description, Settin
 from ftrain.runtime.extensions.experiment.differences import (
     ADAPTER,
     CALLBACK,
+    CLASS,
+    LOOP,
     MODEL_CONFIG,
     UNKNOWN,
     Circumstances,
@@ -32,10 +34,15 @@ from ftrain.runtime.state.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.optimizer_state import first_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
-from ftrain.runtime.state.values.objects import classes, is_loader, module_of
+from ftrain.runtime.state.values.objects import (
+    classes,
+    globals_of,
+    is_loader,
+    module_of,
+    packages_of,
+)
 from ftrain.runtime.state.values.walker import is_atom
 
-_LOOP = "the loop in "  # begins the name of its code
 _UNNAMED = "a value that the loop no longer has"
 _NOT_OF_GROUP = ("params", "param_names", "initial_lr")
 _INFERRED = ("problem_type", "dtype", "torch_dtype")  # by a forward pass or a save, if left out
@@ -43,11 +50,19 @@ _WRAPPERS = ("DistributedDataParallel", "FullyShardedDataParallel", "OptimizedMo
 _NOT_SETTINGS = ("scaler", STAGE)  # among the registered objects
 
 
-def describe_set_up(run: RunState, call: TrainerCall, *, in_full: bool = True) -> dict[str, str]:
-    """Before any restore.  Not ``in_full``: only what is quick to read, for a restart."""
+def describe_set_up(
+    run: RunState, call: TrainerCall, *, in_full: bool = True, released: bool = False
+) -> dict[str, str]:
+    """Describe the set-up before any restore.
+
+    Args:
+        in_full: False reads only what is quick to read, for a restart.
+        released: with the digests of version 0.5.0, to compare with a record that has those.
+    """
     training, layers = run.training, _layers(run)
     registered = (*training.optimizers.values(), *training.objects.values())
-    found = Description(call.output, selects=call.selects, skipped=map(id, (*layers, *registered)))
+    skipped = map(id, (*layers, *registered))
+    found = Description(call.output, selects=call.selects, skipped=skipped, released=released)
     _add_configs(found, layers)
     if in_full:
         callbacks = [name for name in call.parts if name.startswith(CALLBACK)]
@@ -72,6 +87,22 @@ def describe_models(run: RunState) -> dict[str, str]:
     _add_configs(found, layers)
     _add_layers(found, layers)
     return found.texts()
+
+
+def libraries_of(run: RunState, call: TrainerCall) -> dict[str, str]:
+    """The versions of the packages that define the trainer, the layers and the optimizers."""
+    kinds = {type(one) for one in (*_layers(run), *run.training.optimizers.values())}
+    names = call.packages.union(*map(packages_of, kinds)) - {"ftrain"}
+    modules = {name: sys.modules[name] for name in sorted(names) if name in sys.modules}
+    versions = {name: globals_of(one).get("__version__") for name, one in modules.items()}
+    return {name: str(one) for name, one in versions.items() if isinstance(one, str)}
+
+
+def has_stepped(run: RunState) -> bool:
+    """Whether the script has loaded the optimizer state of its own checkpoint."""
+    optimizers = run.training.optimizers.values()
+    states = (first_state(one) for one in optimizers if hasattr(one, "state"))
+    return any(state and state.get("step", 1) for state in states)
 
 
 def _layers(run: RunState) -> list[torch.nn.Module]:
@@ -125,31 +156,29 @@ def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
         kind = type(layer).__name__.removeprefix("FSDP")
         if kind in _WRAPPERS or module_of(type(layer)).startswith("ftrain."):
             continue
-        found.add_text(f"the class {kind}", kind)
+        found.add_text(CLASS + kind, kind)
         held = found.settings_of(layer).items()
         found.add_all(f"{kind}.", {k: one for k, one in held if k not in ORIGIN}, depth=1)
 
 
 def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> None:
     """A script that has loaded its own checkpoint has moved the rates and the other objects on."""
-    training, has_stepped = run.training, False
+    training, is_loaded = run.training, has_stepped(run)
     for name, optimizer in training.optimizers.items():
-        state = first_state(optimizer) if hasattr(optimizer, "state") else {}
-        has_stepped |= bool(state) and bool(state.get("step", 1))
         found.add_text(
             f"optimizer ({name})" if name != "optimizer" else name, type(optimizer).__name__
         )
         for group in getattr(optimizer, "param_groups", ()):
             values = {key: one for key, one in group.items() if key not in _NOT_OF_GROUP}
             values["lr"] = group.get("initial_lr", group.get("lr"))
-            if has_stepped and "initial_lr" not in group:
+            if is_loaded and "initial_lr" not in group:
                 found.add_text("optimizer.lr", UNKNOWN)
             found.add_all("optimizer.", values)
     for name, one in training.objects.items():
         # An adapter's other objects hold a trainer's progress, perhaps from its own checkpoint.
         if name in _NOT_SETTINGS or (is_trainer and not isinstance(one, LRScheduler)):
             continue
-        if has_stepped:
+        if is_loaded:
             found.add_text(f"{name}.", UNKNOWN)
         else:
             found.add(name, Settings(one), depth=1)
@@ -166,16 +195,23 @@ def lines_of_callers() -> dict[int, int]:
 class LoopValues:
     """The code of the loop that is about to begin, and the values that it reads.
 
-    ``set_up``: the result of :func:`lines_of_callers` when the Session was created.
+    Args:
+        set_up: the result of :func:`lines_of_callers` when the Session was created.
+        output: the script's folder.  Paths in it don't count.
+        released: see :func:`describe_set_up`.
     """
 
-    def __init__(self, run: RunState, set_up: Mapping[int, int]) -> None:
+    def __init__(
+        self, run: RunState, set_up: Mapping[int, int], output: str = "", *, released: bool = False
+    ) -> None:
         self._run = run
-        found = Description(skipped=_restored(run))
+        self._matters: Callable[[str], bool] | None = None
+        found = Description(output, skipped=_restored(run), released=released)
         for frame in script_frames(sys._getframe()):
-            if (code := loops_of(frame, set_up.get(id(frame), 0))) is not None:
+            code = loops_of(frame, set_up.get(id(frame), 0), released=released)
+            if code is not None:
                 module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_qualname
-                name = _LOOP + ("the script" if function == "<module>" else f"{function}()")
+                name = LOOP + ("the script" if function == "<module>" else f"{function}()")
                 found.add_code(name, code, module, _variables(frame))
         forget_sources()
         self._texts = found.texts()
@@ -188,13 +224,22 @@ class LoopValues:
     def differences(self, stored: Mapping[str, str], given: Circumstances) -> list[Difference]:
         """Without those that reach only logs, or come from the clock, the host or the restore."""
         names = {_key(name): name for name in self._texts}
-        saved = {names.get(key, _UNNAMED): text for key, text in stored.items() if text != "None"}
-        loops = {name for name in self._texts if name.startswith(_LOOP)}
+        saved = {names[key]: text for key, text in stored.items() if key in names}
+        for key, text in stored.items():
+            if key not in names and text != "None":
+                saved[_UNNAMED] = text
+        loops = {name for name in self._texts if name.startswith(LOOP)}
         # A program with several stages may begin with another loop than the saved launch did.
         if not (loops and loops <= saved.keys()):
             return []
         if not (found := differences(saved, self._texts, given)):
             return []
+        self._matters = self._matters or self._analyze()
+        found = [one for one in found if self._matters(one.name)]
+        return [one for one in found if one.name != _UNNAMED] or found
+
+    def _analyze(self) -> Callable[[str], bool]:
+        """A function that says whether the value of a name reaches the training."""
         look = look_at(self._run)
         script = ScriptAnalysis(look, look.modules)
         influence = script.influence
@@ -209,8 +254,7 @@ class LoopValues:
                 return True
             return relevant.issuperset((read.variable, *read.attributes))
 
-        found = [one for one in found if matters(one.name)]
-        return [one for one in found if one.name != _UNNAMED] or found
+        return matters
 
     def _read_of(self, name: str) -> tuple[str, Read | None]:
         while name and name not in self._reads:

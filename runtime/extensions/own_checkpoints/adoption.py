@@ -45,25 +45,28 @@ class _AdoptionObserver(StepObserver):
     def restored(self) -> None:
         run, start, warn = self._run, self._run.start, self._lifecycle.warn
         run.data.may_start_at_end = start is not None and start.step > 0
-        if start is None or start.step <= run.step:
+        if start is None or start.step <= run.own_step:
             return
         if run.random is None:  # nothing was restored
             self._adopt(start)
         elif not self._generation.environment.restart_count:
             warn(
                 f"start_step={start.step} is not used, because the run has its own state of step "
-                f"{run.step}: to continue from the script's checkpoint, use a new run directory"
+                f"{run.own_step}: to continue from the script's checkpoint, launch with --new"
             )
 
     def _adopt(self, start: Start) -> None:
         run = self._run
-        run.step, run.updates = start.step, start.updates
+        run.step = run.step_offset + start.step
+        run.updates = start.updates
         if run.updates is None:
             # A count just below the steps is from a loss scaler's skips, which are updates here.
             counted = self._counted()
             run.updates = counted if 0 < counted < 0.75 * start.step else start.step
         where = run.data.adopt(start.batches)
-        self._lifecycle.warn(f"this run continues the script's training at step {run.step}{where}")
+        self._lifecycle.warn(
+            f"this run continues the script's training at step {start.step}{where}"
+        )
 
     def loop_started(self) -> None:
         """Warn of a doubtful start, only now: a script may load after creating its Session."""
@@ -71,12 +74,12 @@ class _AdoptionObserver(StepObserver):
         if run.random is not None or run.training.owner.is_trainer or run.training.rank:
             return
         scheduler = run.training.objects.get("scheduler")
-        if run.start is not None and run.step and getattr(scheduler, "last_epoch", None) == 0:
+        if run.start is not None and run.own_step and getattr(scheduler, "last_epoch", None) == 0:
             warn(
-                f"warning: training continues at step {run.step}, but the scheduler has taken no "
-                "step: unless it steps once per epoch, load its state before creating the Session"
+                f"warning: training continues at step {run.own_step}, but the scheduler has taken "
+                "no step: unless it steps once per epoch, load its state before the Session"
             )
-        if run.start is not None or run.step:
+        if run.start is not None or run.own_step:
             return
         counted = self._counted()  # one step may only have created the state
         if counted > 1 or any(map(has_trained, run.training.optimizers.values())):
@@ -85,7 +88,7 @@ class _AdoptionObserver(StepObserver):
                 f"warning: the optimizer has already taken {taken}, but this new Session starts at "
                 "step 0, and so do its data and any schedule that follows its step. Is that meant? "
                 f"To continue the earlier training, pass Session(start_step={counted or 'N'}) and "
-                "use a new run directory. If it is meant, pass start_step=0"
+                "launch with --new. If it is meant, pass start_step=0"
             )
 
     def _counted(self) -> int:

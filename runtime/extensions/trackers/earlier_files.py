@@ -51,6 +51,10 @@ class EarlierFiles:
             self._patches.wrap(io, "open", self._open)
         self._parts.add(part)
 
+    def is_watched(self, path: str) -> bool:
+        """Whether ``path`` has one of those parts."""
+        return any(part in path for part in self._parts)
+
     def accept(self) -> None:
         """The folders are this experiment's."""
         self._patches.close()
@@ -70,7 +74,7 @@ class EarlierFiles:
         if writes and isinstance(file, str | bytes | os.PathLike):
             with suppress(OSError, ValueError):
                 path = os.path.abspath(os.fsdecode(file))
-                if any(part in path for part in self._parts):
+                if self.is_watched(path):
                     self._keep(path, appends="a" in mode)
         return original(*args, **kwargs)
 

@@ -39,10 +39,7 @@ Position = tuple[int, int]  # the place, and how often the key has been logged t
 _RECORD_S = 0.005  # a call waits this long for its record, because a kill may follow at once
 _STALL_S = 10.0  # the longest wait for a read, once per stall, and for the writes at exit
 _WITHOUT_HISTORY = "may start a new run or get values twice"
-_RESTART = (
-    "the script starts again, because it has used the time, folders or tracker runs of another "
-    "experiment"
-)
+_RESTART = "running the script again, so that this run has its own dated folders and tracker runs"
 _T = TypeVar("_T")
 
 
@@ -120,8 +117,11 @@ class History:
         )
         return msgspec.json.encode((chosen, chosen != known, self._is_other(chosen)))
 
-    def enter(self, chosen: bytes) -> None:
-        """Continue with the history that rank 0 has chosen, after a restart if that is needed."""
+    def enter(self, chosen: bytes, restart: NewStartError | None = None) -> None:
+        """Continue with the history that rank 0 has chosen, after a restart if that is needed.
+
+        ``restart``: the script has to start again in any case, with this request.
+        """
         known, has_changed, restarts = msgspec.json.decode(
             chosen, type=tuple[Experiments, bool, bool]
         )
@@ -130,9 +130,9 @@ class History:
         # Each host may have a run directory of its own.
         if restarts or (has_changed and rank_environment().local_rank == 0):
             self._store(known)
-        if restarts and (link := launcher()) is not None:
+        if (restarts or restart) and (link := launcher()) is not None:
             self.put_back()
-            link.fail(NewStartError(_RESTART))
+            link.fail(restart or NewStartError(_RESTART))
 
     def _is_other(self, chosen: Experiments) -> bool:
         return self._experiment not in (None, chosen.current)
@@ -154,6 +154,10 @@ class History:
         """The script gets this part of a folder's name, which may be another experiment's."""
         if self._earlier is not None and self.in_rank:
             self._earlier.watch(name)
+
+    def has_named(self, folder: str) -> bool:
+        """Whether the script has got a part of this name, such as the time, from its history."""
+        return self._earlier is not None and self._earlier.is_watched(folder)
 
     def put_back(self) -> None:
         """Undo what the script has done to the folders and runs that this history has given it."""

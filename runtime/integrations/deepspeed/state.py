@@ -213,7 +213,7 @@ class EngineState(TrainingState):
         )
         arguments = self.models, *self._given, self.rank, self.world_size
         self.__class__ = TrainingState  # type: ignore[assignment]
-        TrainingState.__init__(self, *arguments, override_hyperparameters=self._override)
+        TrainingState.__init__(self, *arguments, override_hyperparameters=self.overrides)
         self.adopted_topology = self.topology()
 
     def reload_small(

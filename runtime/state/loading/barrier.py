@@ -27,6 +27,7 @@ class Point(Enum):
     FILLED = auto()  # the tensors are read; the methods that need them follow
     TRIED = auto()  # ranks that choose their own checkpoint vote on it
     LOADED = auto()  # DDP's buckets, a framework's gathers and the script follow
+    CONFIRMED = auto()  # rank 0 has seen its loop begin a step, or end without one
 
 
 class RestoreBarrier:
@@ -101,6 +102,24 @@ class RestoreBarrier:
             self.wait(Point.OPENED)
             if not first and self._store.check([key]):
                 value = bytes(self._store.get(key))
+        return value
+
+    def announce(self, point: Point, decide: Callable[[], bytes], *, first: bool) -> bytes:
+        """Like :meth:`share`, but the ``first`` rank does not wait for the others."""
+        if self._store is None:
+            return decide()
+        key = self._key(f"{point.name}/decision")
+        if not first:
+            self.wait(point)
+            with suppress(RuntimeError):
+                return bytes(self._store.get(key)) if self._store.check([key]) else b""
+            return b""
+        try:
+            value = decide()
+            with suppress(RuntimeError):
+                self._store.set(key, value)
+        finally:
+            self.release(point)
         return value
 
     def release(self, *points: Point) -> None:

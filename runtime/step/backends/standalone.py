@@ -223,6 +223,7 @@ class StandaloneBackend:
         self.events_bytes_max = config.events.bytes_max
         self.resumed = False
         self.stop_asked = False
+        self.interrupted = False  # by Ctrl-C
         self._open_store(context.formation.launch if context is not None else "")
         self._claims: Ownership | None = None  # rank 0's, without a launcher
         self._claims_checked_s = time.monotonic()
@@ -759,6 +760,7 @@ class StandaloneBackend:
 
             def ask(number: int, frame: FrameType | None, before: Any = before) -> None:
                 self.stop_asked = True
+                self.interrupted |= number == signal.SIGINT
                 signal.signal(number, before)
                 # A pool ends its forked workers with SIGTERM, and waits for them.
                 if number == signal.SIGTERM and os.getpid() != pid:

@@ -57,7 +57,7 @@ class Obstacles:
         """Remember the unsaved values as they are at the start of the loop."""
         run = self._run
         # The code before an epoch's loop has run once, and no earlier snapshot includes that.
-        self.earliest_step = max(1, run.step + in_epoch)
+        self.earliest_step = max(1, run.inherited_step + 1, run.step + in_epoch)
         self.framework = framework
         self._modules = [m for model in run.training.models.values() for m in model.modules()]
         self.parameters = list(run.training.named_parameters().values())
