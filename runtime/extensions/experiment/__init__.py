@@ -33,6 +33,7 @@ Describing what is trained:
 - ``set_up.py``: describes what the script has set up, and the values that its loop reads.
 - ``session_call.py``: a Session's output folder and seed.
 - ``source.py``: describes the script's code, without its logging.
+- ``callees.py``: the known loggers and savers, and whether a call resolves to one.
 - ``weights.py``: fingerprints the initial weights, and notices whether the script loaded them.
 - ``place.py``: a trainer's place in the program: the loops around it, and its output folder.
 - ``outputs.py``: what finished trainers have left in their output folders.

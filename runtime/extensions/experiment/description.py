@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import functools
 import inspect
@@ -12,7 +13,6 @@ import time
 from argparse import Namespace
 from collections import UserDict
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from enum import Enum
 from itertools import islice
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -23,10 +23,13 @@ import torch
 import xxhash
 from torch.utils.data import Dataset, Sampler
 
+from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.environment import variable
-from ftrain.comms.generated import without_times
+from ftrain.comms.generated import job_ids, without_job_ids, without_times
 from ftrain.runtime.extensions.checks.unsaved.influence import is_near_now
 from ftrain.runtime.extensions.checks.unsaved.program import words
+from ftrain.runtime.extensions.experiment.callees import closure_of, definitions_of, optimizes
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
 from ftrain.runtime.extensions.experiment.harmless import is_harmless
 from ftrain.runtime.extensions.experiment.source import Code, Read, code_of
@@ -42,6 +45,7 @@ from ftrain.runtime.state.values.objects import (
     module_of,
     packages_of,
 )
+from ftrain.runtime.state.values.samples import has_memory
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Walker
 
 _NAMES_MAX = 4096
@@ -51,6 +55,11 @@ _ITEMS_MAX = 16  # of a sequence, likewise
 _SAMPLE_MAX = 1024  # of a larger one, for its digest
 _SHOWN_MAX = 28  # characters
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
+_HASHED_BYTES_MAX = 1 << 30  # of the arrays that one description reads in full
+_HASHED_ITEMS_MAX = 1 << 20  # of its long sequences
+_ITEMS_PER_PART = 8  # an array or a container in one of them takes as long as so many numbers
+_COPY_BYTES_MAX = 1 << 24
+_JOB_ID_MIN = 3  # characters; a shorter one would match too many settings
 _DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
 _PATH_NAME = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
 _PATH = re.compile(r"[\w./-]{1,1024}")
@@ -82,6 +91,7 @@ class Description:
         shows_text: short strings are stored as they are.  Checkpoints get shared, so that is only
             for settings that their library saves too.
         reads_code: False leaves out the script's functions, whose files are slow to parse.
+        released: describe as version 0.5.0 did, to compare with its records.
     """
 
     def __init__(
@@ -92,6 +102,7 @@ class Description:
         skipped: Iterable[int] = (),
         shows_text: bool = False,
         reads_code: bool = True,
+        released: bool = False,
     ) -> None:
         self.shows_text = shows_text
         self.reads_arrays = True
@@ -100,10 +111,15 @@ class Description:
         self._output = output
         self._selects = selects
         self._reads_code = reads_code
+        self._released = released
+        self._job_ids = [] if released else [one for one in job_ids() if len(one) >= _JOB_ID_MIN]
+        self._bytes_left = 0 if released else _HASHED_BYTES_MAX
+        self._items_left = _HASHED_ITEMS_MAX
         self._seen = set(skipped)
         self._alive: list[object] = []  # so that no other object gets an id that was seen
         self._texts: dict[str, list[str]] = {}
         self._arrays: list[tuple[str, Any]] = []
+        self._folders: dict[str, str] = {}
         self._written: dict[type, set[str]] = {}
 
     def texts(self) -> dict[str, str]:
@@ -133,13 +149,13 @@ class Description:
             self.add_text(name, text)
         elif id(value) in self._seen or depth > _DEPTH_MAX or len(self._texts) >= _NAMES_MAX:
             return
-        elif isinstance(value, list | tuple | set | frozenset) or is_a(value, "ListConfig"):
+        elif _is_sequence(value):
             self._add_sequence(name, value, depth + 1)
         elif _is_mapping(value):
             self._add_mapping(name, value, depth + 1)
         elif isinstance(value, torch.Tensor | np.ndarray):
             if self.reads_arrays and not isinstance(value, torch.nn.Parameter):
-                self._arrays.append((name, value))
+                self._add_array(name, value)
         elif isinstance(value, Settings):
             for one in (value.owner, *value.skipped):
                 self.skip(one)
@@ -151,6 +167,8 @@ class Description:
             self._add_sequence(f"{name}.args", value.args, depth + 1)
             self.add_all(f"{name}.", value.keywords, depth + 1)
         elif isinstance(value, MethodType):
+            if not self._released:  # first, while its object is known
+                self._add_function(value.__func__, value.__self__)
             self.add(name, value.__func__, depth)
             if is_scripts(module_of(type(value.__self__))):
                 self.add(f"{name}.self", value.__self__, depth + 1)
@@ -165,7 +183,7 @@ class Description:
 
         It adds the code of the object's class, if that is the script's.
         """
-        written = self._add_class(type(owner))
+        written = self._add_class(owner)
         is_own = is_scripts(module_of(type(owner)))
         return {
             name: value
@@ -192,7 +210,10 @@ class Description:
             used, value = _resolved(variables[read.variable], read.steps, self._seen)
             path = self.code_prefix + ".".join(parts[: used + 1])
             if isinstance(value, type | ModuleType) or inspect.isroutine(value):
-                if not (self._only_reports(getattr(value, "__name__", "")) or path in self.reads):
+                reports = self._only_reports(getattr(value, "__name__", ""))
+                if reports and not self._released:
+                    reports = parts[used] not in code.of_loss and not self._optimizes(value)
+                if not (reports or path in self.reads):
                     self.reads[path] = "", read  # a call has effects, so it counts in any case
                     self.add(path, value)
             elif value is not _ABSENT and path not in self.reads:
@@ -201,8 +222,12 @@ class Description:
 
     # ---- kinds of values
 
-    def _plain(self, value: Any) -> str | None:
-        """The text of a value without parts; None for any other."""
+    def _plain(self, value: Any, *, is_data: bool = False) -> str | None:
+        """The text of a value without parts; None for any other.
+
+        ``is_data``: it is one of many, which may equal a job's id by chance.
+        """
+        ids = () if is_data else self._job_ids
         if isinstance(value, Enum):
             value = value.value
         if value is None or isinstance(value, bool | np.bool_ | torch.dtype):
@@ -212,17 +237,18 @@ class Description:
             if may_be_time and is_near_now(float(value)):
                 return UNKNOWN
             is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 1e15
-            return str(int(value) if is_whole else value)
+            text = str(int(value) if is_whole else value)
+            return UNKNOWN if text in ids else text
         if isinstance(value, str | os.PathLike):
-            return self._text(os.fsdecode(value))
+            return self._text(os.fsdecode(value), ids)
         return UNKNOWN if isinstance(value, torch.device) else None
 
-    def _text(self, text: str) -> str:
+    def _text(self, text: str, ids: Collection[str]) -> str:
         if _DATE.fullmatch(text):  # such as the last day of the data
             return UNKNOWN if re.sub(r"\D", "", text) == time.strftime("%Y%m%d") else text
         if self._output and "/" in text and f"{os.path.abspath(text)}/".startswith(self._inside):
             return UNKNOWN
-        text = without_times(_without_host(text))
+        text = without_job_ids(without_times(_without_host(text)), ids)
         if text.startswith("/") and text.isprintable() and " " not in text:
             return text
         return ascii(text) if self.shows_text and len(text) <= _SHOWN_MAX else _digest([text])
@@ -234,8 +260,14 @@ class Description:
         return "\0" if is_shared else f"{self._output}/"
 
     def _add_sequence(self, name: str, value: Collection[Any], depth: int) -> None:
+        if len(value) > _ITEMS_MAX and not self._released:
+            self._add_long_sequence(name, value)
+            return
         items = list(islice(value, _SAMPLE_MAX))
         texts = list(map(self._plain, items))
+        if UNKNOWN in texts and any(self._plain(s, is_data=True) in self._job_ids for s in items):
+            self.add_text(name, UNKNOWN)  # in another job, the same number is not masked
+            return
         if None not in texts:
             known = list(map(str, texts))
             # A list of names often comes from a set, whose order differs in each process.
@@ -257,7 +289,8 @@ class Description:
         if len(keys) <= _KEYS_MAX and all(type(key) is str for key in keys):
             self.add_all(f"{name}.", value, depth)
             return
-        pairs = (f"{self._plain(key)} {self._plain(_item(value, key))}" for key in keys)
+        plain = functools.partial(self._plain, is_data=True)
+        pairs = (f"{plain(key)} {plain(_item(value, key))}" for key in keys)
         self.add_text(
             name, _digest([str(len(value)), *sorted(pairs)]) if len(keys) < _SAMPLE_MAX else ""
         )
@@ -290,6 +323,77 @@ class Description:
             one is not None and (id(one) in self._seen or self._wraps_skipped(one)) for one in inner
         )
 
+    # ---- data
+
+    def _add_array(self, name: str, value: Any) -> None:
+        if digest := self._hashed(value):
+            self.add_text(name, ARRAY + digest)
+        else:
+            self._arrays.append((name, value))
+
+    def _hashed(self, array: Any) -> str:
+        """The digest of a whole array; "" if it is not in this host's memory, or is too large."""
+        if self._released or not _is_in_memory(array) or array.nbytes > self._bytes_left:
+            return ""
+        self._bytes_left -= array.nbytes
+        digest = xxhash.xxh3_64(f"{array.dtype} {tuple(array.shape)}".encode())
+        _hash_elements(digest, array.detach() if isinstance(array, torch.Tensor) else array)
+        return digest.hexdigest()
+
+    def _add_long_sequence(self, name: str, value: Collection[Any]) -> None:
+        arrays: list[object] = []
+        text = self._contents(value, arrays, 0)
+        self.add_text(name, ARRAY + text if arrays else DIGEST + text)
+
+    def _contents(self, value: Any, arrays: list[object], depth: int) -> str:
+        """A text for the plain values and arrays in some data.  It notes those in ``arrays``."""
+        if type(value) in (int, float):
+            return str(value)
+        if isinstance(value, str | os.PathLike):
+            folder, slash, rest = os.fsdecode(value).rpartition("/")
+            is_path = slash and " " not in folder
+            return self._folder(folder) + slash + rest if is_path else folder + slash + rest
+        self._items_left -= _ITEMS_PER_PART
+        if id(value) in self._seen or depth > _DEPTH_MAX:
+            return ""
+        if isinstance(value, torch.Tensor | np.ndarray):
+            if not self.reads_arrays or isinstance(value, torch.nn.Parameter):
+                return ""
+            arrays.append(value)
+            return self._hashed(value)
+        if _is_mapping(value):
+            keys = islice(value, _KEYS_MAX)
+            kept = [key for key in keys if not is_harmless(str(key), selects=self._selects)]
+            value = [one for key in kept for one in (key, _item(value, key))]
+        elif not _is_sequence(value):
+            return self._plain(value, is_data=True) or ""
+        return self._contents_of_all(value, arrays, depth + 1)
+
+    def _contents_of_all(self, items: Collection[Any], arrays: list[object], depth: int) -> str:
+        # A list of names often comes from a set, whose order differs in each process.
+        is_set = isinstance(items, set | frozenset)
+        is_unordered = is_set or (depth == 1 and all(type(one) is str for one in items))
+        texts: list[str] = []
+        for item in items:
+            # However much has been read before, the beginning of a sequence counts.
+            if self._items_left <= 0 and (depth > 1 or len(texts) >= _SAMPLE_MAX):
+                break
+            self._items_left -= 1
+            texts.append(self._contents(item, arrays, depth))
+        if is_unordered:
+            texts = [] if is_set and len(texts) < len(items) else sorted(texts)
+        digest = xxhash.xxh3_64(str(len(items)).encode())
+        for start in range(0, len(texts), _SAMPLE_MAX):
+            joined = "\0".join(["", *texts[start : start + _SAMPLE_MAX]])
+            digest.update(joined.encode(errors="backslashreplace"))
+        return digest.hexdigest()[:8]
+
+    def _folder(self, path: str) -> str:
+        """The text of a folder, which many files of a dataset share."""
+        if path not in self._folders:
+            self._folders[path] = self._text(path, self._job_ids)
+        return self._folders[path]
+
     # ---- the script's code
 
     def _only_reports(self, name: str) -> bool:
@@ -297,35 +401,44 @@ class Description:
         found = words(name)
         return bool(found & _REPORTING or (found & _EVALUATING and not self._selects))
 
-    def _add_function(self, value: Any) -> Code | None:
+    def _own_function(self, value: Any) -> FunctionType | None:
         function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
-        if not (self._reads_code and isinstance(function, FunctionType) and _is_own(function)):
+        is_read = self._reads_code and isinstance(function, FunctionType) and _is_own(function)
+        return function if is_read else None
+
+    def _optimizes(self, value: Any) -> bool:
+        """Whether it is a function of the script that trains, whatever its name says."""
+        function = None if self._released else self._own_function(value)
+        nodes = definitions_of(function) if function else ()
+        return any(optimizes(one) for node in nodes for one in ast.walk(node))
+
+    def _add_function(self, value: Any, owner: object = None) -> Code | None:
+        if (function := self._own_function(value)) is None:
             return None
-        code = code_of(function)
+        code = code_of(function, released=self._released, owner=owner)
         if code is not None and id(function) not in self._seen:
             self.skip(function)
-            cells = dict(
-                zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-            )
-            variables = dict(function.__globals__)
-            for name, cell in cells.items():
-                with suppress(ValueError):  # it is not set yet
-                    variables[name] = cell.cell_contents
+            variables = function.__globals__ | closure_of(function)
             name = function.__qualname__.replace(".<locals>", "")
             self.add_code(f"the code of {name}", code, function.__module__, variables)
         return code
 
-    def _add_class(self, kind: type) -> set[str]:
+    def _add_class(self, owner: object) -> set[str]:
         """Add the script's methods that may train.  Returns the attributes that they write."""
+        kind = type(owner)
         if kind not in self._written:
             self._written[kind] = set()
             own = (one for one in reversed(classes(kind)) if is_scripts(module_of(one)))
             members = [pair for one in own for pair in class_members(one).items()]
             names = dict.fromkeys(n for n, _ in members if not words(n) & _OF_OTHER_METHODS)
             pending = [name for name in names if not self._only_reports(name)]
+            training = (
+                name for name, member in members if name not in pending and self._optimizes(member)
+            )
+            pending += list(training)
             for name in pending:
                 for member in (one for other, one in members if other == name):
-                    if code := self._add_function(getattr(member, "fget", member)):
+                    if code := self._add_function(getattr(member, "fget", member), owner):
                         self._written[kind] |= code.written
                         pending += sorted(code.called.difference(pending))
         return self._written[kind]
@@ -339,6 +452,34 @@ def _is_own(function: Any) -> bool:
 def is_a(value: object, *names: str) -> bool:
     """Whether its class or a base has one of these names, so that no library must be imported."""
     return any(one.__name__ in names for one in classes(type(value)))
+
+
+def _is_sequence(value: Any) -> bool:
+    return isinstance(value, list | tuple | set | frozenset) or is_a(value, "ListConfig")
+
+
+def _is_in_memory(array: Any) -> bool:
+    """Whether its elements are plain bytes that can be read without a disk or a GPU."""
+    if type(array) is torch.Tensor:
+        return array.is_cpu and is_plain(array) and not array.is_mkldnn and has_memory(array)
+    if type(array) is not np.ndarray or isinstance(array.base, np.memmap):
+        return False
+    return array.dtype.kind in "biufcmMSU"
+
+
+def _hash_elements(digest: xxhash.xxh3_64, array: Any) -> None:
+    """Add the elements in their order.  Those that are not contiguous are copied in pieces."""
+    is_tensor = isinstance(array, torch.Tensor)
+    is_contiguous = array.is_contiguous() if is_tensor else array.flags.c_contiguous
+    if not is_contiguous and array.nbytes > _COPY_BYTES_MAX:
+        half = len(array) // 2
+        for piece in (array[:half], array[half:]) if half else (array[0],):
+            _hash_elements(digest, piece)
+    elif not is_tensor:
+        digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    elif array.nbytes:
+        whole = array.contiguous()
+        digest.update(memory_at(whole.data_ptr(), whole.nbytes))
 
 
 def _is_mapping(value: Any) -> bool:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import ast
-import linecache
-import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import compress
 from types import FrameType, FunctionType
 from typing import Any
 
@@ -15,8 +14,15 @@ import xxhash
 
 from ftrain.runtime.extensions.checks.unsaved.influence import is_logging
 from ftrain.runtime.extensions.checks.unsaved.program import chain, last_name, mutates, words
+from ftrain.runtime.extensions.experiment.callees import (
+    Names,
+    definitions_of,
+    file_of,
+    forget_files,
+    may_train,
+)
 
-_TRAINING = {"train", "step", "backward", "forward", "fit", "update"}
+_RETURN_LOSS = {"forward", "training_step", "compute_loss"}
 _SESSION_LOOPS = {"steps", "epochs", "begin_step"}
 _Loop = ast.For | ast.While
 
@@ -38,57 +44,41 @@ class Code:
     reads: tuple[Read, ...]  # of the variables that they don't assign
     called: frozenset[str]  # the attributes of ``self`` that they use
     written: frozenset[str]  # those that they set or change
+    of_loss: frozenset[str]  # the names whose values reach a backward pass
 
 
-def code_of(function: FunctionType) -> Code | None:
-    """The function's body; None if its source can't be read."""
-    compiled = function.__code__
-    nodes = _definitions(_source(compiled.co_filename, function.__globals__))
-    found = nodes.get((compiled.co_firstlineno, compiled.co_name))
-    return _code(found) if found else None
+def code_of(function: FunctionType, *, released: bool = False, owner: object = None) -> Code | None:
+    """The function's body; None if its source can't be read.
+
+    Args:
+        released: leave out what version 0.5.0 did, to compare with its records.
+        owner: a method's object, whose attributes may hold loggers.
+    """
+    nodes = definitions_of(function)
+    if not nodes:
+        return None
+    return _without_logging(
+        nodes, None if released else Names.of_function(function, nodes[0], owner)
+    )
 
 
-def loops_of(frame: FrameType, set_up_line: int) -> Code | None:
+def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
     """The loops that a frame is in or has over a Session, but for those around ``set_up_line``."""
-    tree = _tree(_source(frame.f_code.co_filename, frame.f_globals))
+    tree = file_of(frame.f_code.co_filename, frame.f_globals).tree
     around = [one for one in ast.walk(tree) if _is_function_at(one, frame)]
-    loops = _outer_loops(around[-1] if around else tree, set_up_line)
+    scope = around[-1] if around else tree
+    loops = _outer_loops(scope, set_up_line)
     current = [one for one in loops if _contains(one, frame.f_lineno)]
     if not current:
         return None
-    return _code(tuple(one for one in loops if one in current or _is_over_session(one)))
+    nodes = tuple(one for one in loops if one in current or _is_over_session(one))
+    return _without_logging(nodes, None if released else Names.of_frame(frame, scope, nodes))
 
 
 def forget_sources() -> None:
     """Free the syntax trees."""
-    for cached in (_tree, _definitions, _code):
-        cached.cache_clear()
-
-
-def _source(path: str, variables: Mapping[str, Any]) -> str:
-    return "".join(linecache.getlines(path, dict(variables) if path[:1] == "<" else None))
-
-
-@lru_cache(64)
-def _tree(source: str) -> ast.Module:
-    with warnings.catch_warnings(action="ignore"):  # Python has shown them already
-        try:
-            return ast.parse(source)
-        except SyntaxError:  # the file is being edited
-            return ast.parse("")
-
-
-@lru_cache(64)
-def _definitions(source: str) -> dict[tuple[int, str], tuple[ast.AST, ...]]:
-    """The functions by their first line and their name.  One line may have several lambdas."""
-    found: dict[tuple[int, str], tuple[ast.AST, ...]] = {}
-    for node in ast.walk(_tree(source)):
-        if isinstance(node, ast.FunctionDef):
-            first = node.decorator_list[0].lineno if node.decorator_list else node.lineno
-            found[first, node.name] = (node,)
-        elif isinstance(node, ast.Lambda):
-            found[node.lineno, "<lambda>"] = (*found.get((node.lineno, "<lambda>"), ()), node)
-    return found
+    forget_files()
+    _code.cache_clear()
 
 
 def _contains(node: ast.stmt, line: int) -> bool:
@@ -115,12 +105,52 @@ def _is_over_session(loop: _Loop) -> bool:
     return any(last_name(one.func) in _SESSION_LOOPS for one in calls)
 
 
+def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
+    """Without ``names``, by the rule of version 0.5.0."""
+    statements = _statements(nodes)
+    idle = (_is_idle(one, names) if names else _was_idle(one) for one in statements)
+    return _code(nodes, tuple(idle))
+
+
+def _statements(nodes: Iterable[ast.AST]) -> list[ast.stmt]:
+    """The statements in them, in an order that a copy has too.  A lambda's copy is a statement."""
+    roots = (one for one in nodes if not isinstance(one, ast.Expr))
+    return [one for root in roots for one in ast.walk(root) if isinstance(one, ast.stmt)]
+
+
+def _is_idle(node: ast.stmt, names: Names) -> bool:
+    """Whether a statement, apart from those in its blocks, does nothing that training could see."""
+    if isinstance(node, ast.Expr):
+        return isinstance(node.value, ast.Call) and names.only_logs(node.value)
+    if isinstance(node, ast.For):  # any other loop may use up an iterator
+        is_over_dict = isinstance(node.iter, ast.Call) and last_name(node.iter.func) == "items"
+        return is_over_dict and not names.has_effect(node.iter)
+    is_dict = isinstance(node, ast.Assign) and isinstance(node.value, ast.Dict)
+    if not (is_dict or isinstance(node, ast.If | ast.With | ast.Try | ast.Assert)):
+        return False
+    own = (one for one in ast.iter_child_nodes(node) if isinstance(one, ast.expr | ast.withitem))
+    return not any(map(names.has_effect, own))
+
+
+def _was_idle(node: ast.stmt) -> bool:
+    """:func:`_is_idle` in version 0.5.0, which went by the words in a callee's name."""
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        names = map(last_name, chain(node.value.func))
+        logs = any(is_logging(name) or "save" in words(name) for name in names)
+        return logs and not may_train(node.value.args)
+    if isinstance(node, ast.Assign):
+        return isinstance(node.value, ast.Dict) and not may_train([node])
+    return isinstance(node, ast.If | ast.With | ast.Assert)
+
+
 @lru_cache(1024)
-def _code(nodes: tuple[ast.AST, ...]) -> Code:
+def _code(nodes: tuple[ast.AST, ...], are_idle: tuple[bool, ...]) -> Code:
     # A copy through text, since the original's line numbers are still needed.
-    tree = _WithoutLogging().visit(ast.parse("\n".join(map(ast.unparse, nodes))))
+    tree = ast.parse("\n".join(map(ast.unparse, nodes)))
+    idle = set(compress(_statements(tree.body), are_idle))
+    tree = _WithoutLogging(idle).visit(tree)
     names = (one for one in ast.walk(tree) if isinstance(one, ast.Name) and not _is_stored(one))
-    tree = _WithoutLogging(still_read={one.id for one in names}).visit(tree)
+    tree = _WithoutLogging(idle, still_read={one.id for one in names}).visit(tree)
     inside = list(ast.walk(tree))
     assigned = {one.arg for one in inside if isinstance(one, ast.arg)}
     assigned |= {one.id for one in inside if isinstance(one, ast.Name) and _is_stored(one)}
@@ -135,7 +165,29 @@ def _code(nodes: tuple[ast.AST, ...]) -> Code:
         reads=tuple(one for one in reads if one.variable not in assigned),
         called=frozenset(own),
         written=frozenset(one.attr for one in changed if isinstance(one, ast.Attribute)),
+        of_loss=_of_loss(inside),
     )
+
+
+def _of_loss(nodes: Collection[ast.AST]) -> frozenset[str]:
+    """The names in the loss, and in the assignments that lead to it."""
+    pending: list[ast.AST] = []
+    sources: dict[str, list[ast.AST]] = {}
+    for node in nodes:
+        if isinstance(node, ast.Call) and "backward" in words(last_name(node.func)):
+            pending.append(node)
+        elif isinstance(node, ast.FunctionDef) and node.name in _RETURN_LOSS:
+            pending += (one for one in ast.walk(node) if isinstance(one, ast.Return))
+        elif isinstance(node, ast.Assign | ast.AugAssign):
+            for one in ast.walk(node):
+                if isinstance(one, ast.Name) and _is_stored(one):
+                    sources.setdefault(one.id, []).append(node.value)
+    found: set[str] = set()
+    while pending:
+        for name in map(last_name, ast.walk(pending.pop())):
+            found.add(name)
+            pending += sources.pop(name, ())
+    return frozenset(found)
 
 
 def _is_stored(node: ast.Name | ast.Attribute | ast.Subscript) -> bool:
@@ -189,44 +241,30 @@ def _item(holder: ast.AST, key: ast.AST) -> Read | None:
     return whole and Read(whole.variable, (*whole.steps, key.value), whole.attributes)
 
 
-def _trains(nodes: Iterable[ast.AST]) -> bool:
-    calls = (one for node in nodes for one in ast.walk(node) if isinstance(one, ast.Call))
-    return any(words(last_name(one.func)) & _TRAINING for one in calls)
-
-
 class _WithoutLogging(ast.NodeTransformer):
-    """Drops docstrings, assertions, calls that log or save, and the blocks that hold only those.
+    """Drops docstrings, and the ``idle`` statements whose blocks hold nothing else.
 
-    With ``still_read`` it also drops the other variables' dicts, which were made to be saved.
+    An idle assignment is of a dict.  It was made to be saved, unless it is ``still_read``.
     """
 
-    def __init__(self, still_read: Collection[str] | None = None) -> None:
+    def __init__(
+        self, idle: Collection[ast.AST], still_read: Collection[str] | None = None
+    ) -> None:
+        self._idle = idle
         self._still_read = still_read
 
-    def visit_Assign(self, node: ast.Assign) -> ast.AST | None:
-        if self._still_read is None or not isinstance(node.value, ast.Dict) or _trains([node]):
-            return node
-        unread = (isinstance(t, ast.Name) and t.id not in self._still_read for t in node.targets)
-        return None if all(unread) else node
-
-    def visit_Expr(self, node: ast.Expr) -> ast.AST | None:
-        if not isinstance(node.value, ast.Call):
-            return None if isinstance(node.value, ast.Constant) else node
-        names = list(map(last_name, chain(node.value.func)))
-        if not any(is_logging(name) or "save" in words(name) for name in names):
-            return node
-        return node if _trains(node.value.args) else None
-
-    def visit_Assert(self, node: ast.Assert) -> None:
-        return None
-
-    def visit_Pass(self, node: ast.Pass) -> None:
-        return None
-
-    def visit_If(self, node: ast.If) -> ast.AST | None:
+    def visit(self, node: ast.AST) -> Any:
+        is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        if is_text or isinstance(node, ast.Pass):
+            return None
         self.generic_visit(node)
-        return node if node.body or node.orelse else None
-
-    def visit_With(self, node: ast.With) -> ast.AST | None:
-        self.generic_visit(node)
-        return node if node.body else None
+        if node not in self._idle:
+            return node
+        if isinstance(node, ast.Assign):
+            read = self._still_read
+            if read is None:
+                return node
+            unread = (isinstance(one, ast.Name) and one.id not in read for one in node.targets)
+            return None if all(unread) else node
+        inside = (one for one in ast.walk(node) if one is not node)
+        return node if any(isinstance(one, ast.stmt) for one in inside) else None
