@@ -250,7 +250,7 @@ class LoopValues:
             module, read = self._read_of(name)
             if name.rpartition(".")[2] in varying:
                 return False
-            if read is None or module not in look.modules:
+            if read is None or read.is_passed or module not in look.modules:
                 return True
             return relevant.issuperset((read.variable, *read.attributes))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import compress
 from types import FrameType, FunctionType
@@ -34,6 +34,7 @@ class Read:
     variable: str
     steps: tuple[str, ...] = ()
     attributes: tuple[str, ...] = ()  # those of the steps that are written with a dot
+    is_passed: bool = False  # to a call that stands alone, and so is made for its effect
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,10 +160,13 @@ def _code(nodes: tuple[ast.AST, ...], are_idle: tuple[bool, ...]) -> Code:
     assigned |= {one.id for one in changed if isinstance(one, ast.Name)}
     reads = dict.fromkeys(_reads(tree))
     own = (one.steps[0] for one in reads if one.variable == "self" and one.steps)
+    calls = (one for one in inside if isinstance(one, ast.Expr))
+    passed = {read for one in calls for read in _reads(one)}
+    outer = (one for one in reads if one.variable not in assigned)
     is_empty = all(isinstance(one, ast.FunctionDef) and not one.body for one in tree.body)
     return Code(
         digest="" if is_empty else xxhash.xxh3_64_hexdigest(ascii(ast.unparse(tree)).encode()),
-        reads=tuple(one for one in reads if one.variable not in assigned),
+        reads=tuple(replace(one, is_passed=one in passed) for one in outer),
         called=frozenset(own),
         written=frozenset(one.attr for one in changed if isinstance(one, ast.Attribute)),
         of_loss=_of_loss(inside),
