@@ -32,8 +32,7 @@ from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.plan import DurableVersion
-from ftrain.runtime.extensions.experiment.new_runs import open_token
-from ftrain.runtime.extensions.experiment.records import read_trainers
+from ftrain.runtime.extensions.experiment.new_runs import stored_seed
 
 
 class CheckpointAccess:
@@ -137,23 +136,16 @@ class CheckpointAccess:
         self._bad.rule_out(mark for mark in marks.marks if mark.kind is MarkKind.UNSOUND)
         self.skips = marks.skips
         if self.publisher.seed is None:
-            stored = self._stored_seed(survey.versions[0].fence if survey.versions else None)
+            fence = survey.versions[0].fence if survey.versions else None
+            stored = stored_seed(
+                self._store, fence, self._job.config.launch.run, self._job.command.digests
+            )
             self.use_seed(self.seed if stored is None else stored)
         survey = replace(survey, problems=survey.defects)  # the planner judges incomplete ones
         problems = all_problems(self._store, survey, self._published)
         for problem in problems:
             self._warn(problem)
         return restorable(survey), problems
-
-    def _stored_seed(self, fence: int | None) -> int | None:
-        """The seed of the newest checkpoint's run.  ``--new`` gets another, for a new sample."""
-        if self._job.config.launch.run != "new":
-            return self._store.seed(fence)
-        directory = Path(self._job.config.checkpoint.dir)
-        records = read_trainers(directory)
-        token = open_token(records, self._job.command.digests, directory)
-        seeds = (one.run_seed for one in records if token and one.token == token)
-        return next(filter(None, seeds), None)
 
     def discover(self, first_fence: int) -> bool:
         """Report the checkpoints that ranks published themselves; whether there are new ones.

@@ -95,8 +95,7 @@ def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
     # Without the script's own values, only a scheduler's initial rate shows what it has set.
     known = [g for one in groups for g in one if recorded or "initial_lr" in g]
     settings = settings_of(known if recorded else [{"lr": g["initial_lr"]} for g in known])
-    same_size = small["world"][1] == now.world_size
-    return Record(identity=replace(now, settings=settings if same_size else {}))
+    return Record(identity=replace(now, settings=settings, world_size=small["world"][1]))
 
 
 def training_data(run: RunState, call: TrainerCall) -> list[Any]:
@@ -215,10 +214,13 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
         of_loop = before.loop.keys() & now.loop.keys()
         found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
         found = [one for one in found if one.in_both or not _is_harmless_now(one.name)]
-    elif same_size and situation.checks:
-        for name, old in before.settings.items():
-            if (new := now.settings.get(name, old)) != old:
-                found.append(Difference("optimizer." * (name in _SETTINGS) + name, old, new))
+    elif situation.checks:
+        names = [name for name in before.settings if name in now.settings]
+        old, new = (
+            {"optimizer." * (name in _SETTINGS) + name: one.settings[name] for name in names}
+            for one in (before, now)
+        )
+        found = differences(old, new, circumstances_of(before, now, situation))
     apart = []
     # A script's own seed may follow the number of ranks.
     if not situation.restart and (same_size or now.trainer):

@@ -12,6 +12,7 @@ from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.generated import is_same_command
 from ftrain.runtime.extensions.experiment.records import Record, read_trainers
@@ -38,6 +39,23 @@ def open_token(records: Sequence[Record], command: Collection[str], directory: P
     end = read_end(directory, newest.token)
     is_finished = newest.ended and end is not RunEnd.NOT_YET
     return "" if is_finished or end is RunEnd.BY_HAND else newest.token
+
+
+def stored_seed(
+    store: DurableStore, fence: int | None, run: str, command: Collection[str]
+) -> int | None:
+    """The seed for a launch's script; None if it needs another, so that ``--new`` is a new sample.
+
+    Args:
+        fence: of the newest checkpoint, whose run a launch without ``--new`` probably continues.
+        run: the value of ``launch.run``.
+    """
+    if run != "new":
+        return store.seed(fence)
+    records = read_trainers(store.directory)
+    token = open_token(records, command, store.directory)
+    seeds = (one.run_seed for one in records if token and one.token == token)
+    return next(filter(None, seeds), None)
 
 
 def read_end(directory: Path, token: str) -> RunEnd:

@@ -526,7 +526,8 @@ class Experiment(Owner):
         return trains
 
     def _compare_again(self, record: Record, situation: Situation) -> Facts:
-        return self.comparison.facts(record.number, situation)
+        # The restored state has its own copy of the record, without what was added later.
+        return changed(self.comparison.facts(record.number, situation), record=record)
 
     def before_first_update(self) -> None:
         """The loop was trusted to set the optimizer's new values: refuse to go on if it has not."""
