@@ -65,6 +65,7 @@ def transfer_text(wait: WaitData) -> str:
 @dataclass(slots=True)
 class _OpenWait:
     data: WaitData
+    changed_s: float  # Unix time at which it got its present subject
     reported: WaitData | None = None
 
 
@@ -94,8 +95,9 @@ class WaitTracker:
         for name, wait in current.items():
             known = self._open.get(name)
             data = _data(wait, now_s, known.data if known else None)
-            one = self._open[name] = _OpenWait(data, known.reported if known else None)
-            if _is_due(data, one.reported):
+            changed_s = known.changed_s if known and known.data.what == data.what else now_s
+            one = self._open[name] = _OpenWait(data, changed_s, known.reported if known else None)
+            if _is_due(data, one.reported, now_s - changed_s):
                 one.reported = data
                 self._send(data, now_s)
 
@@ -138,7 +140,8 @@ def _data(wait: Wait, now_s: float, before: WaitData | None = None) -> WaitData:
     )
 
 
-def _is_due(data: WaitData, reported: WaitData | None) -> bool:
+def _is_due(data: WaitData, reported: WaitData | None, subject_s: float) -> bool:
+    """Whether to report a wait that has had its present subject for ``subject_s``."""
     if reported is None:
         quiet_s = _ROUTINE_QUIET_S if data.routine else _QUIET_S
         return data.transfer is not None or data.waited_s >= quiet_s
@@ -148,7 +151,9 @@ def _is_due(data: WaitData, reported: WaitData | None) -> bool:
         interval_s = min(max(_CHANGE_S, reported.waited_s / 6), _TRANSFER_INTERVAL_S_MAX)
         return data.waited_s >= reported.waited_s + interval_s
     if (data.what, data.key, data.transfer) != (reported.what, reported.key, reported.transfer):
-        return data.waited_s >= reported.waited_s + _CHANGE_S
+        # The line gives the time of the whole wait, and so would blame a brief part for all of it.
+        is_brief = data.routine and data.what != reported.what and subject_s < _CHANGE_S
+        return not is_brief and data.waited_s >= reported.waited_s + _CHANGE_S
     interval_s = min(reported.waited_s, _REMINDER_INTERVAL_S_MAX)
     return not data.routine and data.waited_s >= max(_REMINDER_S, reported.waited_s + interval_s)
 

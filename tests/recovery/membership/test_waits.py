@@ -192,3 +192,12 @@ def test_status_shows_a_launch_that_has_no_ranks_yet(tmp_path, capsys, monkeypat
         dead = json.loads(path.read_text()) | {"start_ticks": 1}
         path.with_name(f"waits-{os.getpid()}-1.json").write_text(json.dumps(dead))
     assert not read_waits(tmp_path)
+
+
+def test_a_brief_part_of_a_routine_wait_is_not_blamed_for_all_of_it():
+    events = []
+    subjects = ["the imports"] * 45 + ["the store"] * 2 + ["the setup"] * 6
+    tracker = WaitTracker(events.append, iter(range(len(subjects))).__next__)
+    for what in subjects:
+        tracker.update([Wait("start", what, routine=True)])
+    assert [event.data.what for event in events] == ["the imports", "the setup"]
