@@ -146,6 +146,7 @@ class Word(IntEnum):
     FIRM_STEP = 137  # where a trainer has saved or ended; the restart check can't go behind it
     STEP_OFFSET = 138  # STEP minus the steps of the newest Session or trainer
     COMPLETE = 139  # 1 = that one has restored a state that has no step left
+    FAULT_OFFSET = 140  # 1 + the STEP_OFFSET of the launch's first one with steps left; 0 = none
     SUCCEEDED_PID = 150  # the process has only its exit handlers and the exit with code 0 left
     COLLECTIVES_UNREAD = 160  # 1 = the tables lack what torch's flight recorder has
     GROUPS_READ = 161  # rows in the table of what it has shown
@@ -156,6 +157,7 @@ class Word(IntEnum):
 
 
 _OUTLIVING = (
+    Word.FAULT_OFFSET,
     Word.FAULT_FIRED_NS,
     Word.FAULT_FIRED_STEP,
     Word.FAULT_FIRED_PHASE,

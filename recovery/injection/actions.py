@@ -336,6 +336,8 @@ class FaultAction:
 
     def _write(self, kind: str, **fields: object) -> dict[str, Any]:
         event = {"id": self.id, "fault": self.spec.name, **self._facts, **fields}
+        if offset := self.tools.job_view.fault_offset:
+            event["step_offset"] = offset
         self.tools.log.write(kind, **event)
         return event
 

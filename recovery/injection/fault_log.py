@@ -22,7 +22,7 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 
 _KINDS = ("fault_begin", "fault_end")
 _FIELDS = {"id": str, "step": int, "reached": int, "elapsed_s": float, "phase": str}
-_FIELDS |= {"struck_ns": int, "ended_ns": int}
+_FIELDS |= {"struck_ns": int, "ended_ns": int, "step_offset": int}
 
 
 def read_faults(path: Path) -> list[tuple[str, dict[str, Any]]]:

@@ -414,11 +414,35 @@ def poll_loader_fault(page: TelemetryPage, step: int) -> None:
     _slow_down(page, FaultKind.SLOW_LOADER, step, Phase.BOUNDARY)
 
 
+def fault_offset(page: TelemetryPage) -> int:
+    """The stored step that ``at_step`` counts from: step 0 of the first run that the launch trains.
+
+    The count goes on across a program's trainers.  It has not begun while finished ones are
+    restored.
+    """
+    if page[Word.COUNTED_STEP]:
+        return 0
+    if page[Word.FAULT_OFFSET]:
+        return page[Word.FAULT_OFFSET] - 1
+    return page[Word.STEP] if page[Word.COMPLETE] else page[Word.STEP_OFFSET]
+
+
+def fix_fault_offset(page: TelemetryPage) -> None:
+    """After a restore: keep the offset for the rest of the launch, unless there is one."""
+    if not (page[Word.FAULT_OFFSET] or page[Word.COMPLETE]):
+        page[Word.FAULT_OFFSET] = page[Word.STEP_OFFSET] + 1
+
+
+def fault_step(page: TelemetryPage, step: int) -> int:
+    """The stored ``step`` as ``at_step`` counts."""
+    return max(0, step - fault_offset(page))
+
+
 def is_due(page: TelemetryPage, kind: int, step: int, phase: Phase) -> bool:
     """Whether ``kind`` is armed for this step and phase."""
     return (
         page[Word.FAULT_KIND] == kind
-        and step >= page[Word.FAULT_STEP]
+        and fault_step(page, step) >= page[Word.FAULT_STEP]
         and page[Word.FAULT_PHASE] in (0, phase + 1)
     )
 

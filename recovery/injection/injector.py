@@ -197,7 +197,7 @@ class Injector:
         """Wait until ranks start again, in a later generation than the first, after ``at_step``."""
         while True:
             self._look()
-            if self._job_view.reached >= fault.at_step:
+            if self._job_view.fault_reached >= fault.at_step:
                 for seen in self._candidates(fault):
                     later = seen.file.epoch > self._job_view.first_epoch
                     if later and seen.phase in PHASES["recovery"]:
@@ -211,7 +211,7 @@ class Injector:
             self._look()
             wait_s = _FAR_S
             for seen in self._candidates(fault):
-                ahead = fault.at_step - seen.step
+                ahead = fault.at_step - seen.fault_step
                 if early:
                     ahead -= 2 + int(_ARM_S / seen.median_s if seen.median_s else 0)
                 if ahead <= 0:
@@ -376,13 +376,14 @@ def _again(event: dict[str, Any]) -> FaultConfig:
     spec = CATALOGUE[fault.kind]
     if event.get("outcome") == "cut short" and spec.kind in SUSTAINED:
         still = replace(still, duration_s=(event["ended_ns"] - event["struck_ns"]) / 1e9)
+    offset = event.get("step_offset", 0)
     if fault.phase == "recovery":  # which boundary it began from, and which phase, are its own
-        return replace(still, at_step=event["reached"], delay_s=fault.delay_s)
+        return replace(still, at_step=max(0, event["reached"] - offset), delay_s=fault.delay_s)
     if event["step"] < 0:
         return replace(still, at_s=event["elapsed_s"])
     as_asked = spec.kind in (*DEGRADATIONS, *NUMERICAL_FAULTS)
     phase = fault.phase if as_asked else _phase_name(event["phase"])
-    return replace(still, at_step=event["step"], phase=phase)
+    return replace(still, at_step=max(0, event["step"] - offset), phase=phase)
 
 
 def _phase_name(phase: str) -> str:

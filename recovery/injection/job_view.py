@@ -10,6 +10,7 @@ from pathlib import Path
 from ftrain.comms.host.process import start_ticks
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
+from ftrain.recovery.injection.faults import fault_step
 from ftrain.recovery.node_file import NodeFile, NodeRank, node_file_path, read_node_file
 
 
@@ -32,6 +33,11 @@ class RankView:
         return self.page[Word.COUNTED_STEP] or self.page[Word.STEP]
 
     @property
+    def fault_step(self) -> int:
+        """That boundary as ``at_step`` counts."""
+        return fault_step(self.page, self.step)
+
+    @property
     def phase(self) -> Phase:
         """What its main thread does."""
         return Phase(self.page[Word.PHASE])
@@ -48,11 +54,18 @@ class JobView:
     def __init__(self, run_dir: str | os.PathLike[str], nodes: int) -> None:
         self.files: dict[int, NodeFile] = {}
         self.reached = -1  # highest boundary that any rank was ever seen at
+        self.fault_reached = -1  # the same as `at_step` counts
         self.first_epoch = -1  # of the first formation seen
         self._paths = {node: node_file_path(run_dir, node) for node in range(nodes)}
+        self._offset_word = 0  # the first FAULT_OFFSET that was seen
         self._versions: dict[int, tuple[int, int]] = {}
         # Kept for good: a page tells what its rank did last, also when the node is gone.
         self._pages: dict[tuple[int, int, int], TelemetryPage] = {}
+
+    @property
+    def fault_offset(self) -> int:
+        """The stored step that ``at_step`` counts from; 0 until a rank has been seen to train."""
+        return max(0, self._offset_word - 1)
 
     def look(self) -> None:
         """Read what changed. Costs one stat per node and a few words per rank."""
@@ -68,7 +81,12 @@ class JobView:
         formed = [file.epoch for file in self.files.values() if file.ranks]
         if formed and self.first_epoch < 0:
             self.first_epoch = min(formed)
-        self.reached = max(self.reached, *(seen.step for seen in self.ranks()), -1)
+        for seen in self.ranks():
+            self._offset_word = self._offset_word or seen.page[Word.FAULT_OFFSET]
+            if self._offset_word:  # a spare may have joined during a later trainer
+                seen.page[Word.FAULT_OFFSET] = self._offset_word
+            self.reached = max(self.reached, seen.step)
+            self.fault_reached = max(self.fault_reached, seen.fault_step)
 
     def ranks(self, node: int = -1, rank: int = -1) -> Iterator[RankView]:
         """The ranks of ``node`` (-1: of any), only ``rank`` unless that is -1.

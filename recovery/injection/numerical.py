@@ -118,7 +118,7 @@ class NumericalFault(Degradation):
         if step < 0:
             ranks = list(self.tools.job_view.ranks())
             ahead = max((_NOTICE_S / one.median_s for one in ranks if one.median_s), default=0)
-            step = max((one.step for one in ranks), default=0) + 2 + int(ahead)
+            step = max((one.fault_step for one in ranks), default=0) + 2 + int(ahead)
         posted = PostedFault(
             id=self.id,
             kind=self.spec.kind,

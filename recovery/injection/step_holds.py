@@ -22,7 +22,7 @@ from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
-from ftrain.recovery.injection.faults import PHASES
+from ftrain.recovery.injection.faults import PHASES, fault_step
 
 _FOLDER, _LIST = "state/step-holds", "list.json"
 _START_S_MAX = 20.0  # for the injector, which starts beside the ranks
@@ -107,7 +107,7 @@ class HoldReader:
     def wait(self, page: TelemetryPage) -> None:
         """Wait for the faults whose step ``page`` shows as reached."""
         for hold in tuple(self.load()):
-            reached = (page[Word.COUNTED_STEP] or page[Word.STEP]) >= hold.step
+            reached = fault_step(page, page[Word.COUNTED_STEP] or page[Word.STEP]) >= hold.step
             if reached and Phase(page[Word.PHASE]) in PHASES[hold.phase]:
                 self._wait_for(hold, page)
 

@@ -19,7 +19,7 @@ from torch.optim.optimizer import (
 from ftrain.comms.environment import RankContext
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, FaultKind
+from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, FaultKind, fault_step
 from ftrain.recovery.injection.numerical import (
     ONCE,
     Firing,
@@ -74,7 +74,7 @@ class NumericalFaultObserver(StepObserver):
         if not (self._faults or self._due):
             return
         self._hooks.close()  # of an abandoned step
-        place = self._run.step, self._run.training.rank, self._context.node
+        place = fault_step(self._page, self._run.step), self._run.training.rank, self._context.node
         self._due = [fault for fault in self._faults if fault.hits(*place)]
         if self._due:
             self._unmute("body_ended")

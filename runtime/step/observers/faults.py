@@ -7,7 +7,7 @@ from torch.optim import Optimizer
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
-from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.recovery.injection.faults import fix_fault_offset, poll_fault, poll_loader_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
@@ -22,6 +22,9 @@ class _FaultObserver(StepObserver):
 
     def before_restore(self) -> None:
         poll_fault(self._page, self._run.step, Phase.RESTORING)
+
+    def restored(self) -> None:
+        fix_fault_offset(self._page)
 
     def loop_started(self) -> None:
         context = self._generation.environment.context
