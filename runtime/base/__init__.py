@@ -8,6 +8,7 @@ The runtime can't import the launcher, and reaches it through ``rank_process.py`
 - ``failures.py``: finds the error behind a script's failure, even if a wrapper has replaced it.
 - ``stop_signals.py``: makes the exit code 75 if a script ends its own loop after a stop signal.
 - ``notices.py``: warnings that may come before a Session exists.
+- ``own_steps.py``: the steps that messages name, which each run and trainer counts from 0.
 - ``process_group.py``: backends, agreement between ranks, and recognizing a peer's failure.
 - ``collective_kernels.py``: intercepts collectives with kernels on torch's ``c10d`` operators.
 - ``nccl_retries.py``: NCCL's retry time, which ``recovery/protocol/timeouts.py`` adds to timeouts.

@@ -88,6 +88,7 @@ def report_unused_state(step: int) -> None:
     if is_protected() or environment.rank:
         return
     saved = read_trainers(checkpoint_directory(environment))
+    step -= next((one.offset for one in saved if one.covers(step)), 0)
     remedy = "Only a ftrain.Session or an attached trainer restores it"
     if saved and saved[-1].attach and not _watching:
         remedy = "The run had --attach: stop this launch, and add that to resume"

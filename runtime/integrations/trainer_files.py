@@ -325,12 +325,12 @@ class TrainerFiles:
             elif missing := journal.undo(self.count, self._folders()):
                 lifecycle.warn(
                     f"the trainer deleted or replaced {', '.join(missing)} after step "
-                    f"{lifecycle.run.step}, and there is no copy. If the repeated steps have other "
-                    "results, the trainer's best checkpoint may be missing at the end"
+                    f"{lifecycle.run.own_step}, and there is no copy. If the repeated steps have "
+                    "other results, the trainer's best checkpoint may be missing at the end"
                 )
             for path, target in journal.moved.items():
                 lifecycle.warn(
-                    f"the trainer wrote {path} after step {lifecycle.run.step}, where the run "
+                    f"the trainer wrote {path} after step {lifecycle.run.own_step}, where the run "
                     f"continues, so it was moved to {target}. To continue from it instead, pass it "
                     "to the trainer and launch with a new --run-dir"
                 )

@@ -12,6 +12,7 @@ from ftrain.checkpoint.non_finite_scan import Worst
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SuspectError
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.state.sharding import local_part
 
 _FIRST_LOSSES = 5  # after a restore; if none of them is finite, the batches are not the cause
@@ -83,8 +84,8 @@ class LossWatch:
         since = step - self._restored
         if self.suspects(step) and (never_finite or has_spread()):
             raise SuspectError(
-                f"the loss is {loss} at step {step}, {since} step{'s' if since > 1 else ''} after "
-                f"step {self._restored} was restored: that state is suspect",
+                f"the loss is {loss} at step {own_step(step)}, {since} step{'s' * (since > 1)} "
+                f"after step {own_step(self._restored)} was restored: that state is suspect",
                 step,
             )
 

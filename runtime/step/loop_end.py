@@ -25,6 +25,7 @@ import torch.distributed as dist
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.state.exit_conditions import exit_ahead, exit_taken, indices, targets
 from ftrain.runtime.state.loop_exits import LoopExits, is_exiting
@@ -190,7 +191,7 @@ class LoopEnd:
         except Exception as error:  # Python would ignore it while a generator is being closed
             if (link := launcher()) is not None and self._has_process_group():
                 link.fail(error)
-            note(f"step {self._run.step} is not saved: {error}")
+            note(f"step {self._run.own_step} is not saved: {error}")
         finally:
             self._run.left = self._aside = None
 
@@ -229,8 +230,8 @@ class LoopEnd:
             self._lifecycle.snapshots.drop_boundary()
             if boundary.step > self._lifecycle.generation.page[Word.KEPT_STEP]:
                 note(
-                    f"step {boundary.step} is not saved, because the script has changed the "
-                    "weights since it left its steps: call session.close() before it does"
+                    f"step {own_step(boundary.step)} is not saved, because the script has changed "
+                    "the weights since it left its steps: call session.close() before it does"
                 )
             return
         self._warn(aside.missing_steps)
@@ -259,8 +260,8 @@ class LoopEnd:
             # Otherwise closing the Session would try again, alone.
             lifecycle.snapshots.drop_boundary()
             lifecycle.warn(
-                f"step {step} is not saved: all ranks have to leave the loop at the same step, "
-                "within launch.stop_grace_s, and before destroy_process_group()"
+                f"step {own_step(step)} is not saved: all ranks have to leave the loop at the same "
+                "step, within launch.stop_grace_s, and before destroy_process_group()"
             )
         return agreed
 
@@ -280,8 +281,8 @@ class LoopEnd:
             *earlier, last = (after - before for before, after in pairwise(counts))
             if last < min(earlier, default=0):
                 return (
-                    f"the loop was left in step {self._run.step} before {name} had stepped as in "
-                    "the other steps, and is saved like that. A launch that continues the run "
+                    f"the loop was left in step {self._run.own_step} before {name} had stepped as "
+                    "in the other steps, and is saved like that. A launch that continues the run "
                     "will differ from an uninterrupted one: leave the loop at the end of a step"
                 )
         return ""

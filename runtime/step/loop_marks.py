@@ -53,7 +53,7 @@ class LoopMarks:
         mark = Mark(**left["mark"])
         if not (mark.ends_training or mark.last_epoch):
             return mark
-        text = f"the script has already left its loop, at step {run.step}"
+        text = f"the script has already left its loop, at step {run.own_step}"
         if is_later_launch(lifecycle.generation.environment, left["launch"]):
             holds = exits and self._still_holds(exits, mark)
             if holds is None and mark.ends_training:

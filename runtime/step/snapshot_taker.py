@@ -19,6 +19,7 @@ from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.monitoring.telemetry import Word
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend
 from ftrain.runtime.step.budget.stalls import timed
@@ -306,9 +307,9 @@ class SnapshotTaker:
     def _warn_of_missed(self, step: int, substitute: Boundary | None) -> None:
         instead = "the run continues from an earlier one"
         if substitute is not None:
-            instead = f"step {substitute.step} takes its place, without any gradients"
+            instead = f"step {own_step(substitute.step)} takes its place, without any gradients"
         self._announcer.warn(
-            f"step {step} gets no snapshot, because the loop has gone on and then ended "
+            f"step {own_step(step)} gets no snapshot, because the loop has gone on and then ended "
             f"without an update: {instead}. snapshot.every_steps=1 avoids that"
         )
 
@@ -319,15 +320,16 @@ class SnapshotTaker:
         if not boundary.stands(self._run.step, in_step, frozen=frozen):
             if self.lacks_snapshot:
                 self._announcer.warn(
-                    f"step {boundary.step} gets no snapshot, because later steps may have changed "
-                    "tensors that no optimizer owns: the run continues from an earlier one"
+                    f"step {own_step(boundary.step)} gets no snapshot, because later steps may "
+                    "have changed tensors that no optimizer owns: the run continues from an "
+                    "earlier one"
                 )
             return False
         # Without a snapshot manager saving is a collective, which no rank may leave out alone.
         if self._in_memory and (change := self._change_since(boundary)):
             note(
-                f"step {boundary.step} gets no snapshot, because {change}: the run continues from "
-                "an earlier one. snapshot.every_steps=1 avoids that"
+                f"step {own_step(boundary.step)} gets no snapshot, because {change}: the run "
+                "continues from an earlier one. snapshot.every_steps=1 avoids that"
             )
             return False
         return True

@@ -80,9 +80,9 @@ class UnregisteredOptimizers:
             trained = set()  # a wrapper around a registered one
         if trained and not run.unsaved_optimizer and not run.training.saves(optimizer):
             kind = type(optimizer).__name__
-            run.unsaved_optimizer = f"the {kind} that first stepped in step {run.step}"
+            run.unsaved_optimizer = f"the {kind} that first stepped in step {run.own_step}"
             self._lifecycle.warn(
-                f"step {run.step} trains the model with an optimizer ({kind}) that is not "
+                f"step {run.own_step} trains the model with an optimizer ({kind}) that is not "
                 "registered. The weights are still saved, but this optimizer is not, so a resumed "
                 f"run will differ: {STAGES_ADVICE}"
             )

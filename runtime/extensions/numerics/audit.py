@@ -19,6 +19,7 @@ from ftrain.checkpoint.capture.checksums import checksum
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.audit import Auditor, Outcome, Run, Verdict
 from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.process_group import Agreement, peer_failed
 from ftrain.runtime.extensions.checks.step_trace import computed_digests
 from ftrain.runtime.extensions.numerics.backward import (
@@ -129,7 +130,8 @@ class AuditObserver(StepObserver):
         except Exception as error:  # the script must not see it, nor its batch be blamed
             if peer_failed(error):
                 raise
-            text = f"the audit can't restore step {start}: {type(error).__name__}: {error}"
+            why = f"{type(error).__name__}: {error}"
+            text = f"the audit can't restore step {own_step(start)}: {why}"
             launcher.fail(RuntimeError(text).with_traceback(error.__traceback__))
         for module, syncs in zip(self._run.ddp.modules, self._syncs, strict=False):
             module.require_forward_param_sync = syncs

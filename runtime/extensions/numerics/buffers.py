@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 import torch
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.state.modules import buffers_of
@@ -69,7 +70,7 @@ class BufferWatch:
             self._known.update(new)
             others = f" and {len(new) - 1} more" if len(new) > 1 else ""
             self._warn(
-                f"the buffer {new[0]}{others} turned NaN before step {self._step}: training "
-                "continues and saves it, but evaluation may be wrong; look for a batch with "
-                "non-finite values"
+                f"the buffer {new[0]}{others} turned NaN before step {own_step(self._step)}: "
+                "training continues and saves it, but evaluation may be wrong; look for a batch "
+                "with non-finite values"
             )

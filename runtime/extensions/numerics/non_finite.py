@@ -17,6 +17,7 @@ from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
 from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.base.process_group import Agreement
@@ -236,10 +237,12 @@ class NonFiniteObserver(StepObserver):
         exact = update is not None and update.sound >= update.start
         # After an unchecked update, every rank's loss may be NaN because the weights were.
         origin = update is not None and exact and any_not_finite(update.values)
-        when = f"step {step}" if exact else f"step {step} or an earlier one"
+        when = f"step {own_step(step)}{'' if exact else ' or an earlier one'}"
         text = f"{when} made the training state non-finite on rank {rank}: {bad}"
         if step == skips.dropped_step:
-            text = f"step {step} had non-finite gradients, so DeepSpeed dropped its update"
+            text = (
+                f"step {own_step(step)} had non-finite gradients, so DeepSpeed dropped its update"
+            )
         if update is not None and exact:
             own = "were not finite" if origin else "were finite"
             count = skips.batches_in(skips.update_of(step).steps)

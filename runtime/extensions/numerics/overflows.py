@@ -17,6 +17,7 @@ from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.membership.replay import Action
 from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import OVERFLOWS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
@@ -140,7 +141,8 @@ class OverflowObserver(StepObserver):
             self._generation.request_checkpoint(self._run.step)
         if ended is not None and ended.stopped:
             self._reported = False
-            text = f"learning has resumed at step {step}, after {ended.skipped} skipped updates"
+            skipped = f"{ended.skipped} skipped updates"
+            text = f"learning has resumed at step {own_step(step)}, after {skipped}"
             self._report(Action.LEARNING_RESUMED, step, text)
 
     def _report(self, action: Action, step: int, text: str) -> None:
@@ -164,7 +166,7 @@ def _observe(lifecycle: StepView) -> StepObserver | None:
 
 
 def _stopped_text(streak: Streak) -> str:
-    return f"learning has stopped at step {streak.step}: {streak}"
+    return f"learning has stopped at step {own_step(streak.step)}: {streak}"
 
 
 def _scalar(value: torch.Tensor | float, device: torch.device) -> torch.Tensor:

@@ -24,6 +24,7 @@ from ftrain.recovery.protocol.spikes import (
     SpikeDetector,
 )
 from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import SPIKE_VALUES, SPIKES, check, missing
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.numerics import clipping
@@ -111,7 +112,7 @@ class SpikeObserver(StepObserver):
         if (spike := self._detector.lasting) is None or not self._rewinds:
             self._detector.lasting = None
             return None
-        text = f"the spike of step {spike.step} {how_long} ({spike})"
+        text = f"the spike of step {own_step(spike.step)} {how_long} ({spike})"
         return NumericsError(text, FailureKind.SPIKE, spike.step)
 
     def _follows_rewind(self, spike: Spike | None) -> bool:
@@ -190,7 +191,7 @@ class SpikeObserver(StepObserver):
 
     def _report(self, spike: Spike) -> None:
         if (launcher := rank_process.launcher()) is None:
-            self._lifecycle.warn(f"spike at step {spike.step}: {spike}")
+            self._lifecycle.warn(f"spike at step {own_step(spike.step)}: {spike}")
         else:
             launcher.report_spike(spike, max(1, self._lifecycle.skips.update_steps))
 

@@ -23,6 +23,7 @@ from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations import trainer_work
 from ftrain.runtime.integrations.interface import Attachment
@@ -211,7 +212,7 @@ class PretrainAdapter:
         step, machine = self._lifecycle.run.step, self._megatron.get_rerun_state_machine()
         call = machine.failed_validation_call if machine.rerun_requested else None
         why = f": {call.caller.message}" if call else " on another rank"
-        text = f"Megatron's result validation has rejected step {step}{why}"
+        text = f"Megatron's result validation has rejected step {own_step(step)}{why}"
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=call is not None)
 
     def _evaluate(self, original: _Call, *arguments: Any, **named: Any) -> Any:

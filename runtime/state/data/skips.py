@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from ftrain.comms.protocol.messages import FailedUpdate, Skip
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.state.data.position import DataPosition, LoaderPosition
 
 _UPDATES_KEPT = 16  # a non-finite update is found a few updates later at most
@@ -50,10 +51,9 @@ class Skips:
     def notice(self, step: int) -> str:
         """What to tell the user about a step that is :meth:`due`; equal for a whole range."""
         skip = next(one for one in self.planned if step < one.step + one.count)
-        last = skip.step + skip.count - 1
-        return (
-            f"skipping step {last}" if skip.count == 1 else f"skipping steps {skip.step} to {last}"
-        )
+        first = own_step(skip.step)
+        last = first + skip.count - 1
+        return f"skipping step {last}" if skip.count == 1 else f"skipping steps {first} to {last}"
 
     def between_updates(self, step: int) -> bool:
         """Whether no gradients have accumulated at boundary ``step``."""

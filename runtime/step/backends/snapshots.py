@@ -30,6 +30,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.state.stages import stage_of
@@ -377,7 +378,7 @@ class SnapshotBackend:
             store.with_room(lambda: write(live_parts(plan, tensors), bytes(small)), self._note)
         except (FtrainError, OSError, RuntimeError, MemoryError) as error:
             if not self._write_failed:
-                self._note(f"step {step} was not saved: {error}")
+                self._note(f"step {own_step(step)} was not saved: {error}")
             self._write_failed = True
             return False
         self._written_step, self._write_failed = step, False

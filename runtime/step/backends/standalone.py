@@ -54,6 +54,7 @@ from ftrain.comms.host.host_memory import host_memory
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.process_group import Agreement, group_store
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.loading.barrier import Point
@@ -240,6 +241,7 @@ class StandaloneBackend:
         self._save_asked = False
         self._saved_step = -1
         self._previous = 0  # the newest boundary that could have a checkpoint
+        self._resumed_from: DurableVersion | None = None  # until the user is told
         self._decided = -1, False  # the step and the answer of is_due(), until capture()
         self.stalls: list[Stall] | None = None  # no budget applies
         self.quiet = False
@@ -325,7 +327,7 @@ class StandaloneBackend:
                 self._refuse_skips(version.step)
                 self._tell_unusable(survey.problems, version.step)
                 if NOT_ADMITTED not in small:
-                    self._tell(f"resumes at step {version.step} from {version.path}")
+                    self._resumed_from = version
                 self.resumed = True
                 self._saved_step = version.step
                 self._parent = version.version
@@ -339,6 +341,12 @@ class StandaloneBackend:
             problems = problems or ["another rank finds them damaged"]
             raise RestoreError(none_usable_text(self._store.directory, problems))
         return None
+
+    def tell_resume(self) -> None:
+        """Name the restored checkpoint, once the Session knows how its steps are counted."""
+        if (version := self._resumed_from) is not None:
+            self._resumed_from = None
+            self._tell(f"resumes at step {own_step(version.step)} from {version.path}")
 
     def _follow_plan(self, state: TrainingState, context: RankContext) -> None:
         plan = context.formation.restore
@@ -429,7 +437,7 @@ class StandaloneBackend:
             wanted, self._emptied = self._emptied or not retry, False
             if wanted and (problem := claims.problem()):
                 wanted, self._refusal = False, problem
-                self._note(f"step {step} was not saved: {problem}")
+                self._note(f"step {own_step(step)} was not saved: {problem}")
         lost, may = self._agreement.share([int(bool(claims and claims.lost)), int(wanted)])
         if lost:
             self._lost, self._stopped_step = True, step
@@ -492,7 +500,8 @@ class StandaloneBackend:
                     self._follow_write(time.monotonic() - began_s)
             self.unsaved = ""
             if last and self._refusal:
-                self.unsaved = f"step {step}, the end of the run, is not saved: {self._refusal}"
+                end = f"step {own_step(step)}, the end of the run"
+                self.unsaved = f"{end}, is not saved: {self._refusal}"
             if self._lost and self._claims is not None:
                 self._note(self._claims.end_text(step if self._saved_step == step else None))
         return self._saved_step == step
@@ -569,10 +578,11 @@ class StandaloneBackend:
         """Report whether this step was saved; returns the script's exit code."""
         if self._lost:
             return 1  # rank 0 has said why
+        own = own_step(step)
         if self._saved_step == step:
-            sys.stderr.write(f"ftrain: saved step {step} in {self.run_dir}; run again to resume\n")
+            sys.stderr.write(f"ftrain: saved step {own} in {self.run_dir}; run again to resume\n")
             return EXIT_SAVED
-        sys.stderr.write(f"ftrain: stopped, but step {step} was not saved in {self.run_dir}\n")
+        sys.stderr.write(f"ftrain: stopped, but step {own} was not saved in {self.run_dir}\n")
         return 1
 
     def statistics(self) -> CaptureStatistics:
@@ -643,7 +653,7 @@ class StandaloneBackend:
             well = self._write_file(version, tensors, small, collectives)
         except (FtrainError, OSError, RuntimeError) as error:  # the others wait for this rank
             self._refusal = str(error)
-            self._note(f"step {step} was not saved: {error}")
+            self._note(f"step {own_step(step)} was not saved: {error}")
             well = False
         if self._agreement.everyone(well):
             first = self._environment.rank == 0
@@ -733,7 +743,7 @@ class StandaloneBackend:
             self._publisher.publish(self._fence, version, world_size, sweep=sweep)
         except (FtrainError, OSError, RuntimeError) as error:
             self._refusal = str(error)
-            self._note(f"step {version.step} was not published: {error}")
+            self._note(f"step {own_step(version.step)} was not published: {error}")
             return False
         return True
 

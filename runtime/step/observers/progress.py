@@ -10,10 +10,12 @@ from torch.optim import Optimizer
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.nccl_retries import NcclRetries
+from ftrain.runtime.base.own_steps import count_from
 from ftrain.runtime.base.process_group import backends
 from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.state.data.replay import RecordedIterator
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.backends.standalone import StandaloneBackend
 from ftrain.runtime.step.monitor.step_counter import stop_counting
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
@@ -42,6 +44,9 @@ class _ProgressObserver(StepObserver):
         self._generation.polls.append(partial(_publish_fast_forward, self._page))
 
     def restored(self) -> None:
+        count_from(self._run.step_offset)
+        if isinstance(backend := self._generation.backend, StandaloneBackend):
+            backend.tell_resume()
         self._generation.report_start(self._run.step, saved=True)
         self._page[Word.RESTORED_NS] = time.monotonic_ns()
 

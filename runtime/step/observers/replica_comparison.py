@@ -85,9 +85,9 @@ class ReplicaObserver(StepObserver):
         if found > training.unequal:
             training.set_unequal(found)
             lifecycle.warn(
-                f"DDP's {_MESSAGES[found]} between the ranks after step {self._run.step - 1}, so "
-                "every rank saves its own. If they should be equal, look for changes to gradients "
-                "after backward, updates under no_sync() and per-rank hyperparameters"
+                f"DDP's {_MESSAGES[found]} between the ranks after step {self._run.own_step - 1}, "
+                "so every rank saves its own. If they should be equal, look for changes to "
+                "gradients after backward, updates under no_sync() and per-rank hyperparameters"
             )
 
     def _compared(self) -> tuple[Any, Sequence[str]]:

@@ -16,6 +16,7 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.errors import SkipError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.state.values.digests import full_digest
 from ftrain.runtime.step.generation import note
@@ -164,7 +165,7 @@ def early_end() -> SkipError | None:
     global _unfinished
     if _unfinished is None:
         return None
-    text = f"the script has left its loop in step {_unfinished.step}, which is skipped"
+    text = f"the script has left its loop in step {own_step(_unfinished.step)}, which is skipped"
     if _unfinished.replayed:
         return SkipError(text)
     _unfinished = None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ftrain.comms.monitoring.fingerprints import FingerprintLog, StateSample, StepFingerprint
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.extensions.checks.restart.differences import (
     BATCH,
     LOSS,
@@ -78,7 +79,7 @@ class Comparison:
         if (first := self._log.step(now.step)) is None:
             return self.conclude("this rank has no fingerprint of the steps that it repeats")
         if first.skipped != now.skipped:
-            return self.conclude(f"step {now.step} is skipped in only one of its runs")
+            return self.conclude(f"step {own_step(now.step)} is skipped in only one of its runs")
         if first.batch and now.batch and self._same_data is not False:
             self._same_data = first.batch == now.batch
             if not self._same_data:
@@ -164,7 +165,8 @@ class Comparison:
             why = "its errors have a direction, unlike rounding"
         else:
             why = "so does the batch" if self._same_forward else "so does the logged loss before it"
-        return self._unchecked(f"the state after step {step} {how}, and {why}", of_state=True)
+        subject = f"the state after step {own_step(step)}"
+        return self._unchecked(f"{subject} {how}, and {why}", of_state=True)
 
     def _unchecked(self, why: str, *, of_state: bool = False) -> RestartCheck:
         """The "unchecked" result for a difference that may or may not matter."""
@@ -211,7 +213,8 @@ class Comparison:
     ) -> RestartCheck:
         if self._lost:  # the repeated steps may not have used it
             return self._unchecked(self._lost)
-        subject = f"the state after step {step}" if of_state else f"the loss from step {step} on"
+        own = own_step(step)
+        subject = f"the state after step {own}" if of_state else f"the loss from step {own} on"
         subject = f"a sample of {subject}" if sampled else subject
         how += ", without a direction and from the same loss" * (outcome is CheckOutcome.CLOSE)
         names = shown(", ".join(self._unsaved()))
@@ -224,7 +227,7 @@ class Comparison:
             remedy = f"{STAGES_ADVICE}, because {self._lost}"
         elif difference is not BATCH and (names := self._unsaved()):
             remedy = f"follow the warning about {shown(', '.join(names))}, which no snapshot holds"
-        reason = f"{shown(difference.subject)} of step {step} on rank {self._rank}"
+        reason = f"{shown(difference.subject)} of step {own_step(step)} on rank {self._rank}"
         return RestartCheck(
             self._epoch, CheckOutcome.DIFFERS, reason, remedy, self._same_data, of_state
         )
