@@ -81,7 +81,8 @@ class _Row:
         if self.version.lost_stages:
             remarks.append(self.version.incompleteness)
         if (since := self.version.overflows_since) is not None:
-            remarks.append(f"updates skipped since step {since}")
+            offset = self.trainer.offset if self.trainer else 0
+            remarks.append(f"updates skipped since step {since - offset}")
         if not self.counts:
             remarks.append(str(self.mark or "not of the run's history"))
         verified = "" if self.found is None else ("no" if self.found else "yes")

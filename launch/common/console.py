@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.formatting import step_text
+from ftrain.launch.common.formatting import own_steps_text
 from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.terminal import (
     BARS_RECORD,
@@ -204,7 +204,7 @@ def progress_text(text: str, data: Mapping[str, object]) -> str:
         return text
     offset = data.get("step_offset")
     offset = offset if isinstance(offset, int) else 0
-    parts = [step_text(step, offset, total if isinstance(total, int) else 0)]
+    parts = [f"step {own_steps_text(step, offset, total if isinstance(total, int) else 0)}"]
     rate, loss = data.get("steps_per_s"), data.get("loss")
     if isinstance(rate, (int, float)) and rate > 0:
         parts.append(f"{rate:.3g} steps/s")

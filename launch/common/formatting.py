@@ -15,18 +15,8 @@ _ENDS = {0: "done", 1: "failed", 75: "stopped and saved", 130: "forced to stop"}
 _AGES = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))
 
 
-def step_text(step: int, offset: int = 0, total: int = 0) -> str:
-    """``step 7/48``; after other trainers' ``offset`` steps, ``step 7/48 (step 55 of the run)``.
-
-    ``step`` and ``total`` are the run's, as the numbers of its checkpoints are.
-    """
-    if not offset:
-        return f"step {own_steps_text(step, 0, total)}"
-    return f"step {own_steps_text(step, offset, total)} (step {step} of the run)"
-
-
 def own_steps_text(step: int, offset: int, total: int) -> str:
-    """``7/48``, or ``7`` without a ``total``: the run's steps as its trainer counts them."""
+    """``7/48``, or ``7`` without a ``total``: stored steps as their run or trainer counts them."""
     # While the next trainer starts, the total is not yet the one that belongs to the offset.
     has_total = total >= step if offset else total > 0
     return f"{step - offset}/{total - offset}" if has_total else str(step - offset)

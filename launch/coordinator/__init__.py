@@ -23,6 +23,7 @@ What the features use:
 - ``job_log.py``, ``notifier.py``: write events, and send notices to the supervisors.
 - ``repeats.py``: shows a warning once, although several nodes send it.
 - ``nodes.py``: adds host names to messages, since the protocols know nodes only by number.
+- ``own_steps.py``: makes messages count in a run's own steps, since the protocols know stored ones.
 - ``checkpoints.py``: access to the checkpoint directory.
 - ``upload_dispatch.py``: divides an upload among the nodes.
 - ``store_requests.py``: asks an agent to open a generation's TCPStore.

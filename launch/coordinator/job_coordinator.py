@@ -281,6 +281,7 @@ class Coordinator:
     def _on_report(self, report: NodeReport) -> None:
         # The log has to know the script's error messages before a feature quotes one.
         self.log.names.hear(report)
+        self.log.steps.hear(report)
         for feature in self.features:
             feature.on_report(report)
         for feature in self.features:
@@ -288,6 +289,7 @@ class Coordinator:
         self._add_to_batch(report)
 
     def _on_notice(self, notice: Notice, node: int) -> None:
+        self.log.steps.hear_notice(notice)
         event = parse_event({"kind": notice.kind, "text": notice.text, "data": notice.data})
         if any(feature.is_repeated(notice, event) for feature in self.features):
             return

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from ftrain.comms.files.background import FileQueue
+from ftrain.comms.files.background import FileQueue, briefly
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, TextEvent, write_event
 from ftrain.launch.common.notifications import EventNotifications, Run
 from ftrain.launch.coordinator.nodes import HostNames
 from ftrain.launch.coordinator.notifier import Notifier
+from ftrain.launch.coordinator.own_steps import OwnSteps
 from ftrain.launch.coordinator.state import ObservationStore
 from ftrain.launch.reporting.summary import SummarizingLog
+from ftrain.launch.reporting.trainers import step_numbers, trainers_of
 
 
 class JobLog(Notifier):
-    """A notifier that writes typed events too, and adds the hosts' names to every text.
+    """A notifier that writes typed events too, and gives every text host names and own steps.
 
     The summaries are for messages only.  A decision reads ``JobState.observed`` instead.
 
@@ -30,6 +33,7 @@ class JobLog(Notifier):
         run_summary: what the log says about all launches.
         summary: what it says about this launch.
         names: the host of each node.
+        steps: the own step for each stored one.
     """
 
     def __init__(
@@ -41,7 +45,16 @@ class JobLog(Notifier):
         self.run_summary = events.summary
         self.summary = events.summary.enter_launch(launch, time.time())
         self.names = HostNames(spec, self.summary)
-        super().__init__(events, launch, self.names.name_notice)
+        trainers = briefly(lambda: trainers_of(Path(spec.run_dir)), ())
+        checkpoint = spec.config.checkpoint
+        paths = (spec.run_dir, checkpoint.dir, checkpoint.remote)
+        self.steps = OwnSteps(step_numbers(trainers), paths)
+        for choice in self.summary.choices:  # that an earlier coordinator has heard of
+            self.steps.keep(choice.data.left_behind)
+        super().__init__(events, launch, self._word)
+
+    def _word(self, notice: Notice) -> Notice:
+        return self.names.name_notice(self.steps.convert_notice(notice))
 
     def forward(self, observed: ObservationStore) -> None:
         """From now on, give each event to ``observed`` and to the user's notifications."""
@@ -56,7 +69,8 @@ class JobLog(Notifier):
     def write(self, event: Event) -> None:
         """Log an event without showing it."""
         if isinstance(event, TextEvent):
-            event = msgspec.structs.replace(event, text=self.names.name(event.text))
+            text = self.names.name(self.steps.convert(event.text))
+            event = msgspec.structs.replace(event, text=text)
         write_event(self.events, event)
 
     def announce_warning(self, text: str) -> None:

@@ -28,7 +28,7 @@ _LOCAL_NODES_ADVICE = (
 def last_line(
     job: JobSpec, end: EndJob, launch: LaunchSummary, *, saved: bool, paused: bool, unsound: str
 ) -> str:
-    """The line for the terminal.
+    """The line for the terminal.  That of a complete run has its own step, and others stored ones.
 
     Args:
         saved: the run has a checkpoint.
@@ -38,7 +38,8 @@ def last_line(
     account = launch.account
     if not end.exit_code and (step := complete_at(account)):
         # The script may have gone on to evaluate or export, so only training is spoken of.
-        where = f"step {step} of the trainer" if account.step_offset else f"step {step}"
+        several = len({one.data.run for one in launch.choices}) > 1
+        where = f"step {step} of the last trainer" if several else f"step {step}"
         return f"ftrain: already complete at {where}, so no step was trained{_repeat(job, launch)}"
     return f"ftrain: {end.reason}{unsound or _advice(job, end, launch, saved=saved, paused=paused)}"
 

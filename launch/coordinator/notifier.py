@@ -45,7 +45,7 @@ class Notifier:
     def __init__(
         self, events: EventLog, launch: str, name: Callable[[Notice], Notice] = replace
     ) -> None:
-        """``name`` adds the nodes' hosts to a notice."""
+        """``name`` gives a notice the nodes' hosts and own steps, once for each place it goes."""
         self._name = name
         self._events = events
         self._launch = launch

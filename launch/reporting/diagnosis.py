@@ -27,6 +27,7 @@ from ftrain.launch.common.events import (
     VerdictEvent,
 )
 from ftrain.launch.common.host_names import node_text, with_hosts
+from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.recovery.protocol.audit import Outcome
 from ftrain.recovery.protocol.membership.replay import Action
 
@@ -170,8 +171,9 @@ class DiagnosisSummary:
                 for straggler in self.stragglers:
                     straggler.ended_s = event.wall_s
 
-    def rows(self) -> dict[str, str]:
+    def rows(self, numbers: StepNumbers | None = None) -> dict[str, str]:
         """The rows of the table at the end of a launch; none if nothing was found."""
+        numbers = numbers or StepNumbers()
         rows = {}
         if self.findings:
             counts = Counter(
@@ -186,7 +188,7 @@ class DiagnosisSummary:
             nodes = [f"{node}{' (released)' if over else ''}" for node, over in released.items()]
             rows["quarantined"] = _listed(nodes)
         if self.spikes:
-            rows["spikes"] = _named("step", [event.data.step for event in self.spikes])
+            rows["spikes"] = _named("step", [numbers.own(one.data.step) for one in self.spikes])
         if self.decisions:
             actions = Counter(event.data.action for event in self.decisions)
             rows["numerics"] = ", ".join(f"{count} × {name}" for name, count in actions.items())
@@ -195,9 +197,9 @@ class DiagnosisSummary:
             found = "".join(f", {count} {name}" for name, count in outcomes.items())
             rows["audits"] = f"{self.audits_equal} equal{found} ({self.audit_s:.2f} s)"
         if self.planned:
-            rows["planned skips"] = _ranges(self.planned)
+            rows["planned skips"] = numbers.convert(_ranges(self.planned))
         if self.skipped:
-            rows["skipped"] = _ranges(self.skipped)
+            rows["skipped"] = numbers.convert(_ranges(self.skipped))
             rows["samples lost"] = str(sum(self.skipped.values()))
         return rows
 

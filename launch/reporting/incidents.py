@@ -123,7 +123,7 @@ class IncidentRecord:
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
         version = None if self.restore.in_memory else self.restore.version
         if version is not None and 0 < self.step_offset == version.step:
-            source = "from the trainer's beginning"  # the checkpoint is the previous trainer's
+            source = "from the beginning"  # the checkpoint is of the previous run or trainer
         if self.own_checkpoint_step:
             source = f"from the script's own checkpoint of step {self.own_checkpoint_step}"
         how = "Rolled back in place" if self.in_place else "Restarted"
@@ -170,10 +170,18 @@ class ResumeRecord:
     complete: bool = False  # the state has no step left
 
     @property
+    def is_plain_restore(self) -> bool:
+        """Whether the state is complete, and the check has neither a result nor a remark."""
+        check = self.check
+        if not self.complete or check is None:
+            return False
+        return check.outcome == CheckOutcome.UNCHECKED and not (check.remedy or check.details)
+
+    @property
     def line(self) -> str:
         """The resume in one line for the terminal."""
         text = f"step {self.step}: {'restored' if self.complete else 'resumed'}."
-        if (check := self.check) is None:
+        if (check := self.check) is None or self.is_plain_restore:
             return text
         return f"{text} Check: {check.outcome} ({check.reason}){_caveat(check)}."
 
@@ -378,8 +386,16 @@ def _describe_new_failures(before: MembershipHard, hard: MembershipHard) -> str:
     return trouble.describe(hard.formation.places if hard.formation is not None else ())
 
 
-def begins(restore: RestorePlan, published: VersionKey | None = None) -> str:
-    """Where a launch starts, in words; ``published``: the newest durable version ever."""
+def begins(restore: RestorePlan, published: VersionKey | None = None, *, new: bool = False) -> str:
+    """Where a launch starts, in words.
+
+    Args:
+        published: the newest durable version ever.
+        new: the launch has ``--new``.
+    """
+    if new and not restore.in_memory:
+        # A requeued job continues the run that it has begun, so the ranks say which one they get.
+        return "starts at step 0" if restore.version is None else "--new keeps its earlier runs"
     if restore.version is None and published is not None:
         return f"starts at step 0: step {published[1]} was saved once, but no checkpoint is left"
     if restore.version is None:

@@ -26,6 +26,7 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.formatting import count_text, end_text, table_text
 from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.run_directory import group_directories, read_run_record
+from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
 from ftrain.launch.reporting.hosts import LOST, JobHosts
@@ -35,7 +36,7 @@ from ftrain.launch.reporting.pauses import PART_NAMES, pause_parts
 from ftrain.launch.reporting.rounds import diloco_text, read_diloco
 from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
-from ftrain.launch.reporting.trainers import trainers_of
+from ftrain.launch.reporting.trainers import step_numbers, trainers_of
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 from ftrain.recovery.protocol.membership.roster import name_nodes
 
@@ -67,11 +68,12 @@ def show_report(run_dir: str) -> int:
     )
     if dropped:
         print(f"({count_text(dropped, 'older event')} dropped to stay within events.bytes_max)")
+    trainers = trainers_of(path)
     for number, launch in enumerate(launches, start=1):
         print()
         live = hosts if hosts.alive and launch is summary.latest else None
-        _show_launch(number, launch, details, live, waits if live else ())
-    if trainers := trainers_of(path):
+        _show_launch(number, launch, details, live, waits if live else (), step_numbers(trainers))
+    if trainers:
         print("", *trainers, sep="\n")
     if marked := marked_checkpoints(path):
         print("", *marked, sep="\n")
@@ -171,6 +173,7 @@ def _show_launch(
     details: _Details,
     live: JobHosts | None,
     waits: Sequence[str],
+    numbers: StepNumbers,
 ) -> None:
     end = live.state if live else "no end recorded"
     if launch.exit_code is not None:
@@ -196,13 +199,13 @@ def _show_launch(
         print(f"  {one_line(resume.text)}")
         _show_check(resume.check_details)
     for resize in launch.sizes:
-        print(f"  step {resize.data.step}: {resize.text.removeprefix('ftrain: ')}")
+        print(f"  step {numbers.own(resize.data.step)}: {resize.text.removeprefix('ftrain: ')}")
     for schedule in filter(None, (launch.schedule, launch.interval)):
         print(f"  {one_line(schedule.text)}")
     if launch.parity_coverage:
         print(f"  {one_line(launch.parity_coverage)}")
     if launch.published_steps:
-        steps = ", ".join(map(str, launch.published_steps))
+        steps = ", ".join(str(numbers.own(step)) for step in launch.published_steps)
         print(f"  checkpoints published: steps {steps}")
     if launch.rows:
         print(summary_text("", {"rows": launch.rows}))
@@ -215,7 +218,7 @@ def _show_launch(
         for line in details.lines(incident) if launch.command else ():
             print(f"    {line}")
     if launch.incidents:
-        _show_phases(launch.incidents, details)
+        _show_phases(launch.incidents, details, numbers)
 
 
 def _show_check(details: Iterable[str]) -> None:
@@ -229,7 +232,9 @@ def _hosts_text(hosts: Mapping[int, str]) -> str:
     return one_line(f"nodes: {', '.join(f'{n} ({host})' for n, host in sorted(hosts.items()))}")
 
 
-def _show_phases(incidents: Sequence[IncidentEvent], details: _Details) -> None:
+def _show_phases(
+    incidents: Sequence[IncidentEvent], details: _Details, numbers: StepNumbers
+) -> None:
     """A row for each incident, with a column for each part that any of the pauses has."""
     pauses = [details.pause(incident) for incident in incidents]
     columns = [part for part in PART_NAMES if any(part in pause for pause in pauses)]
@@ -244,7 +249,8 @@ def _show_phases(incidents: Sequence[IncidentEvent], details: _Details) -> None:
         source = "fleet" if incident.healed_step else SOURCE_NAMES.get(level, level)
         if incident.own_checkpoint_step or not incident.progress_known:
             source, recomputed = "script", recomputed if incident.steps_known else "unknown"
-        rows.append([str(incident.step), source, *cells, recomputed])
+        step = numbers.own(incident.step) if incident.progress_known else incident.step
+        rows.append([str(step), source, *cells, recomputed])
     print("  seconds that each phase took:")
     print(indent(table_text(rows), "    "))
 

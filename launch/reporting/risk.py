@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ftrain.launch.common.events import ScheduleData
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.reporting.schedule import duration_text, schedule_text
+from ftrain.launch.reporting.trainers import TrainerStatus, step_text
 
 _COPY_NAMES = {"memory": "snapshot", "parity": "parity", "disk": "checkpoint"}
 
@@ -35,11 +37,12 @@ class Risk:
         steps = max(0, step - at)
         return cls(steps, steps * step_s, source, at)
 
-    def text(self, *, several_trainers: bool = False) -> str:
+    def text(self, trainers: Sequence[TrainerStatus] = ()) -> str:
         """``7 steps (3.5 s), back to the snapshot of step 120``."""
         name = _COPY_NAMES.get(self.source)
-        whose = " of the run" * several_trainers
-        where = f"the {name} of step {self.source_step}{whose}" if name else "the beginning"
+        where = (
+            f"the {name} of {step_text(trainers, self.source_step)}" if name else "the beginning"
+        )
         took = f" ({duration_text(self.seconds)})" if self.seconds else ""
         return f"{count_text(self.steps, 'step')}{took}, back to {where}"
 
@@ -57,7 +60,7 @@ class ProtectionStatus:
     budget: float | None = None  # the share of the time that the schedule may cost
     parity_coverage: str = ""  # which node losses parity survives
 
-    def lines(self, *, several_trainers: bool = False) -> list[str]:
+    def lines(self, trainers: Sequence[TrainerStatus] = ()) -> list[str]:
         """The costs and risks as lines for the terminal."""
         budget = f" (budget {100 * self.budget:g} %)" if self.budget else ""
         lines = [schedule_text(self.schedule, budget)] if self.schedule else []
@@ -70,8 +73,7 @@ class ProtectionStatus:
             lines.append(f"protection has taken {duration_text(self.lost_s)} of this launch")
         for what, risk in (("rank", self.rank_loss), ("node", self.node_loss)):
             if risk is not None:
-                cost = risk.text(several_trainers=several_trainers)
-                lines.append(f"losing a {what} now costs {cost}")
+                lines.append(f"losing a {what} now costs {risk.text(trainers)}")
         if self.in_fleet and (self.rank_loss or self.node_loss):
             lines.append("(only if no other replica group is left to take the state from)")
         return lines

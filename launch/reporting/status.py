@@ -53,7 +53,13 @@ from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.rounds import DilocoStatus, diloco_text, read_diloco
 from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
-from ftrain.launch.reporting.trainers import TrainerStatus, trainer_at, trainers_of
+from ftrain.launch.reporting.trainers import (
+    TrainerStatus,
+    step_numbers,
+    step_text,
+    trainer_at,
+    trainers_of,
+)
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
 
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
@@ -389,16 +395,15 @@ def fleet_unsaved_text(run_dir: Path, launched: Collection[Path]) -> str:
     return lapse_text(Lapse.at(FINAL, end.step, saved, step_s)) if saved < end.step else ""
 
 
-def saved_text(saved: SavedStatus, *, several_trainers: bool = False) -> str:
+def saved_text(saved: SavedStatus, trainers: Sequence[TrainerStatus] = ()) -> str:
     """One line; empty when there is nothing to say."""
     parts = []
-    whose = " of the run" * several_trainers
     if saved.durable_step >= 0:
         age = age_text(saved.durable_age_s)
-        parts.append(f"checkpoint: step {saved.durable_step}{whose}, {age} old")
+        parts.append(f"checkpoint: {step_text(trainers, saved.durable_step)}, {age} old")
     if saved.copied_step >= 0:
         age = age_text(saved.copied_age_s)
-        parts.append(f"remote copy: step {saved.copied_step}{whose}, {age} old")
+        parts.append(f"remote copy: {step_text(trainers, saved.copied_step)}, {age} old")
     if saved.copies_failed:
         parts.append(f"{count_text(saved.copies_failed, 'copy', 'copies')} failed since")
     return "; ".join(parts)
@@ -468,7 +473,7 @@ def _past_text(
         return f"{text}; only the script itself saves checkpoints{again}"
     if trainer := trainer_at(trainers, past.step):
         steps = count_text(past.step - trainer.step_offset, "step")
-        text += f"; {steps} completed by trainer {trainer.number}"
+        text += f"; {steps} completed by {trainer.short_name}"
     elif past.step:
         text += f"; {count_text(past.step, 'step')} completed"
     else:
@@ -484,8 +489,7 @@ def _past_text(
         return f"{text}; {what}{again}"
     done = code == 0 and not past.marked
     again = "" if done or not resumable else "; the same command resumes from there"
-    whose = " of the run" * bool(trainers)
-    return f"{text}; newest checkpoint at step {past.durable_step}{whose}{again}"
+    return f"{text}; newest checkpoint at {step_text(trainers, past.durable_step)}{again}"
 
 
 def status_text(status: RunStatus, *, single_job: bool) -> str:
@@ -497,7 +501,8 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
     live = RunState.WAITING if status.state is RunState.WAITING else RunState.RUNNING
     state = "state unknown" if unknown else live if past is None else RunState.NOT_RUNNING
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
-    lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses), *map(str, status.trainers))
+    lapses = map(step_numbers(status.trainers).convert, map(lapse_text, status.lapses))
+    lines = (*status.diagnosis.lines(), *lapses, *map(str, status.trainers))
     lines += tuple(map(one_line, status.restart_obstacles))
     findings = "".join(f"\n{line}" for line in lines)
     if past is not None:
@@ -509,10 +514,9 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         if reason and (past.exit_code or status.diagnosis.numerics) and not unknown:
             text += f"\nlast message: {reason}"
         return head + "\n".join([text, *status.incidents.lines()]) + findings
-    several = bool(status.trainers)
-    if line := saved_text(status.saved, several_trainers=several):
+    if line := saved_text(status.saved, status.trainers):
         head += f"{line}\n"
-    protection = status.protection.lines(several_trainers=several)
+    protection = status.protection.lines(status.trainers)
     lines = (table_text(list(_rows(status))), *_node_lines(status), *protection)
     return head + "\n".join(lines) + findings + waits
 

@@ -59,6 +59,7 @@ from ftrain.launch.common.events import (
     read_log,
 )
 from ftrain.launch.common.formatting import age_text, checks_text, count_text, size_text
+from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary
 from ftrain.recovery.protocol.lapses import Lapse
 
@@ -169,7 +170,9 @@ class Account:
             left_s -= lost_s[cause]
         return TimeSplit(elapsed_s, left_s, lost_s)
 
-    def rows(self, now_s: float, restarts: int) -> dict[str, Any]:
+    def rows(
+        self, now_s: float, restarts: int, numbers: StepNumbers | None = None
+    ) -> dict[str, Any]:
         """The summary, one figure a row; ``restarts``: formations after the first."""
         split = self.time_split(now_s)
         elapsed_s, lost_s = split.elapsed_s, split.lost_s
@@ -183,7 +186,7 @@ class Account:
                 "restarts": f"{restarts}{failed}",
                 "steps recomputed": "unknown" if restarts else 0,
                 "time": f"{elapsed_s:.1f} s",
-                **self.diagnosis.rows(),
+                **self.diagnosis.rows(numbers),
             }
         others = "".join(
             f", {cause} {lost_s[cause]:.2f}"
@@ -202,11 +205,13 @@ class Account:
                 f"{sum(lost_s.values()):.2f} s: start {lost_s['start']:.2f}, restarts "
                 f"{lost_s['restart']:.2f}, recomputing {lost_s['recompute']:.2f}{others}"
             ),
-            **self.diagnosis.rows(),
+            **self.diagnosis.rows(numbers),
             **self._traffic_row(),
         }
 
-    def brief(self, now_s: float, restarts: int, run_dir: str) -> str:
+    def brief(
+        self, now_s: float, restarts: int, run_dir: str, numbers: StepNumbers | None = None
+    ) -> str:
         """The summary for the terminal: one line, and one more for each kind of finding."""
         split = self.time_split(now_s)
         elapsed_s = split.elapsed_s
@@ -216,7 +221,7 @@ class Account:
         if elapsed_s >= _GOODPUT_SHOWN_S and self.counted_step != 0 and self.steps_known:
             parts.append(f"goodput {100 * split.goodput_s / elapsed_s:.1f} %")
         parts += [f"{name}: {text}" for name, text in self._traffic_row().items()]
-        findings = [f"  {name}: {text}" for name, text in self.diagnosis.rows().items()]
+        findings = [f"  {name}: {text}" for name, text in self.diagnosis.rows(numbers).items()]
         if self.incidents or findings:
             findings.append(f"  details: ftrain report {shlex.quote(run_dir)}")
         return "\n".join([f"summary: {'; '.join(parts)}", *findings])
@@ -228,10 +233,13 @@ class Account:
             return f"{count_text(self.counted_step, 'optimizer step')} in {took}"
         done = max(0, self.step - self.first_step) if self.running_s else 0
         text = f"{count_text(done, 'step')} in {took}"
-        if self.step_offset:
-            own = max(0, self.step - self.step_offset)
-            return f"{text}, up to step {own} of the last trainer (step {self.step} of the run)"
-        return text if done == self.step else f"{text}, up to step {self.step}"
+        own, whose = self._own_step(done)
+        return text if done == own else f"{text}, up to step {own}{whose}"
+
+    def _own_step(self, done: int) -> tuple[int, str]:
+        """The newest run's or trainer's step, and whose it is if others have some of ``done``."""
+        own = max(0, self.step - (self.step_offset or 0))
+        return own, " of the last trainer" if done > own else ""
 
     def _incidents_text(self, restarts: int) -> str:
         restarts += self.inherits_incident
@@ -248,14 +256,11 @@ class Account:
         if (counted := self.counted_step) >= 0:
             return {"steps": f"{counted} (optimizer steps)" if counted else "unknown"}
         done = max(0, self.step - self.first_step) if self.running_s else 0
-        if not self.step_offset:
-            return {"steps": f"{self.step} ({done} in this launch)"}
-        own = max(0, self.step - self.step_offset)
-        whose = " of the last trainer" if done > own else ""
-        return {
-            "steps": f"{own}{whose} ({done} in this launch)",
-            "steps of the run": f"{self.step}, as checkpoints are numbered",
-        }
+        own, whose = self._own_step(done)
+        rows = {"steps": f"{own}{whose} ({done} in this launch)"}
+        if self.step_offset:
+            rows["stored step"] = f"{self.step}, as checkpoints are numbered"
+        return rows
 
     def _checks_row(self) -> dict[str, str]:
         return (

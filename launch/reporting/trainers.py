@@ -1,4 +1,4 @@
-"""Which steps of a run belong to which of its program's trainers."""
+"""Which stored steps of a run directory belong to which of its runs and trainers."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ftrain.comms.errors import FtrainError
 from ftrain.launch.common.checkpoint_location import versions_folder
+from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.runtime.extensions.experiment.records import several_trainers
 
 
@@ -24,12 +25,22 @@ class TrainerStatus:
     checkpoint_step: int  # of its pinned checkpoint; -1: none
     step_offset: int = 0  # the run's step minus its own
 
+    @property
+    def short_name(self) -> str:
+        """``run 2`` or ``trainer 2``."""
+        return self.name.partition(" (")[0]
+
     def __str__(self) -> str:
-        steps = f"from step {self.first_step} of the run"
+        first = self.first_step - self.step_offset
+        steps = f"from step {first}"
+        stored = str(self.first_step)
         if self.last_step >= 0:
-            steps = f"steps {self.first_step} to {self.last_step} of the run"
+            steps = f"steps {first} to {self.last_step - self.step_offset}"
+            stored += f" to {self.last_step}"
+        if self.step_offset:
+            steps += f" (stored as {stored})"
         if self.checkpoint_step >= 0:
-            steps += f", pinned checkpoint at step {self.checkpoint_step}"
+            steps += f", checkpoint {self.checkpoint_step} is pinned"
         return f"{self.name}: {'finished' if self.finished else 'unfinished'}, {steps}"
 
 
@@ -38,8 +49,20 @@ def trainer_at(trainers: Sequence[TrainerStatus], step: int) -> TrainerStatus | 
     return next((one for one in reversed(trainers) if one.first_step < step), None)
 
 
+def step_text(trainers: Sequence[TrainerStatus], step: int) -> str:
+    """The stored ``step`` as ``step 7``; among several runs or trainers, ``step 7 of run 2``."""
+    if (one := trainer_at(trainers, step)) is None:
+        return f"step {step}"
+    return f"step {step - one.step_offset} of {one.short_name}"
+
+
+def step_numbers(trainers: Sequence[TrainerStatus]) -> StepNumbers:
+    """The conversion of stored steps, as far as ``trainers`` reach."""
+    return StepNumbers((one.first_step, one.step_offset) for one in trainers)
+
+
 def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
-    """The run's trainers, oldest first; empty for a program with one trainer."""
+    """The directory's runs and trainers, oldest first; empty if it has only one."""
     try:
         records = several_trainers(versions_folder(run_dir))
     except FtrainError:

@@ -39,6 +39,8 @@ class Incidents(JobFeature):
         logged |= {resume.epoch for resume in job.log.summary.resumes}
         path = job.state.directory / "incident.json"
         self._checked = CheckedIncidents(path, job.launch, job.log.files, self._report, logged)
+        if (incident := job.machine.hard.incident) is not None:  # of an earlier coordinator
+            job.log.steps.keep_failures(incident.failures)
 
     def effects(self) -> EffectHandlers:
         """The machine says when an incident is over."""
@@ -124,10 +126,14 @@ class Incidents(JobFeature):
         log = self._job.log
         if isinstance(record, ResumeRecord):
             record = replace(record, complete=log.summary.account.complete)
+        else:
+            log.steps.keep_failures(record.failures)
+        log.steps.keep_check(record.check)
         log.write(record.event(self._job.launch))
         if isinstance(record, IncidentRecord):
             log.show(Notice("incident", record.line, {"step": record.step}))
-        elif record.step:  # at step 0, as after an import, there is no training to check
+        # At step 0, as after an import or in a new run, there is no training to check.
+        elif log.steps.numbers.own(record.step) and not record.is_plain_restore:
             log.show(Notice("info", record.line, {"step": record.step}))
         # With `recovery.check=stop`, the error that ends the job says the same.
         if record.warning and self._job.spec.config.recovery.check != "stop":

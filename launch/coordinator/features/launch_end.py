@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from pathlib import Path
 
-from ftrain.comms.files.background import briefly
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
 from ftrain.launch.coordinator.features.first_cause import FirstCause
@@ -14,7 +12,6 @@ from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.last_line import last_line, left_behind_note, log_note
 from ftrain.launch.reporting.incidents import complete_at
-from ftrain.launch.reporting.trainers import trainer_at, trainers_of
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.records import (
     EXIT_FAILED,
@@ -61,6 +58,8 @@ class LaunchEnd(JobFeature):
             paused=any(report.updates.paused for report in job.machine.member_reports()),
             unsound=job.features[ReplicaRepair].note_on(hard.durable),
         )
+        if not code and complete_at(account):
+            job.log.steps.keep(text)
         text += log_note(job.spec, end, job.features[FirstCause].newest_failures)
         text += left_behind_note(job.log.summary)
         summary = self._summary()
@@ -84,12 +83,12 @@ class LaunchEnd(JobFeature):
 
     def _summary(self) -> Notice:
         account = self._job.log.summary.account
+        numbers = self._job.log.steps.numbers
         # The offset is unknown if the ranks were refused or stopped before their restore.
         if account.step_offset is None:
-            run_dir = Path(self._job.spec.run_dir)
-            if trainer := briefly(lambda: trainer_at(trainers_of(run_dir), account.step), None):
-                account = replace(account, step_offset=trainer.step_offset)
+            account = replace(account, step_offset=account.step - numbers.own(account.step))
         now_s = time.time()
         restarts = max(0, self._job.machine.hard.restarts - 1)
-        data = {"rows": account.rows(now_s, restarts), "counted_step": account.counted_step}
-        return Notice("summary", account.brief(now_s, restarts, self._job.spec.run_dir), data)
+        rows = account.rows(now_s, restarts, numbers)
+        text = account.brief(now_s, restarts, self._job.spec.run_dir, numbers)
+        return Notice("summary", text, {"rows": rows, "counted_step": account.counted_step})

@@ -20,7 +20,8 @@ class LaunchStart(JobFeature):
         job = self._job
         if formation.restarts or job.machine.hard.new_starts:
             return
-        start = begins(formation.restore, job.state.recovery.state.published)
+        new = job.spec.config.launch.run == "new"
+        start = begins(formation.restore, job.state.recovery.state.published, new=new)
         if formation.own_checkpoint is not None and formation.restore.version is None:
             start = "starts from the script's own checkpoint"
         elif job.spec.config.launch.run == "continue" and formation.restore.version is None:

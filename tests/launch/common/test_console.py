@@ -47,12 +47,11 @@ def terminal(shown: str, width: int = 400) -> list[str]:
         ({}, "starting"),
         (
             {**PROGRESS, "step_offset": 100, "protected_step": 110},
-            "step 20/100 (step 120 of the run) · 34.1 steps/s · loss 2.31 · snapshot 19 (parity 10)"
-            " · 1 incident",
+            "step 20/100 · 34.1 steps/s · loss 2.31 · snapshot 19 (parity 10) · 1 incident",
         ),
         (  # the total and the snapshot are still the previous trainer's
             {"step": 49, "step_offset": 48, "total_steps": 48, "snapshot_step": 45},
-            "step 1 (step 49 of the run)",
+            "step 1",
         ),
     ],
 )

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from ftrain.comms.protocol.messages import (
+    CheckOutcome,
     Formation,
     NodeReport,
     NodeState,
+    RestartCheck,
     RestoreLevel,
     RestorePlan,
     Updates,
@@ -85,7 +87,7 @@ def test_local_nodes_on_the_wrong_gpus_get_advice(error, local_nodes, advised):
         (
             [96],
             report(96, step_offset=56, complete=True),
-            "already complete at step 40 of the trainer, so ",
+            "already complete at step 40, so ",
         ),
         ([20], report(20, step_offset=0), f"{DONE}, but "),  # the script has only evaluated
     ],
@@ -117,6 +119,10 @@ def test_a_pause_or_a_stop_before_the_first_step_advises_no_new_run():
 def test_a_finished_state_is_restored_and_not_resumed():
     assert ResumeRecord(48, 2, complete=True).line == "step 48: restored."
     assert ResumeRecord(20, 2).line == "step 20: resumed."
+    check = RestartCheck(2, CheckOutcome.UNCHECKED, "no step was left to repeat")
+    event = ResumeRecord(48, 2, check, complete=True).event("a")
+    assert (event.text, event.check_reason) == ("step 48: restored.", check.reason)
+    assert "Check: unchecked" in ResumeRecord(48, 2, check).line
 
 
 @pytest.mark.parametrize(
@@ -130,24 +136,24 @@ def test_a_finished_state_is_restored_and_not_resumed():
 def test_the_summary_counts_the_trainers_own_steps(restored, offset, steps):
     restarting = report(96)  # it knows no offset yet
     rows = launch_of([restored], report(90, step_offset=offset), restarting).account.rows(9, 0)
-    assert (rows["steps"], rows["steps of the run"]) == (steps, "96, as checkpoints are numbered")
+    assert (rows["steps"], rows["stored step"]) == (steps, "96, as checkpoints are numbered")
 
 
 def test_the_first_trainers_summary_has_one_count():
     rows = launch_of([20], report(48, step_offset=0)).account.rows(9, 0)
     assert rows["steps"] == "48 (28 in this launch)"
-    assert "steps of the run" not in rows
+    assert "stored step" not in rows
 
 
 def test_the_progress_line_takes_step_and_offset_from_the_same_node():
     progress = Progress(launch_of([0]).account)
     progress.total_steps = 96
     notice = progress.notice([report(96, 0, step_offset=96), report(95, 1, step_offset=48)], 0)
-    assert progress_text(notice.text, notice.data) == "step 47/48 (step 95 of the run)"
+    assert progress_text(notice.text, notice.data) == "step 47/48"
     assert (notice.data["step"], notice.data["total_steps"]) == (95, 96)
 
 
-def test_status_counts_the_trainers_own_steps_and_the_runs_checkpoints():
+def test_status_counts_the_trainers_own_steps():
     trainers = (
         TrainerStatus(1, "trainer 1", "", 0, 48, True, 48),
         TrainerStatus(2, "trainer 2", "", 48, -1, False, -1, step_offset=48),
@@ -157,16 +163,15 @@ def test_status_counts_the_trainers_own_steps_and_the_runs_checkpoints():
     live = RunStatus("a", "train.py", 1, True, nodes, saved=SavedStatus(55), trainers=trainers)
     live = replace(live, protection=ProtectionStatus(rank_loss=Risk(1, 0, "memory", 57)))
     _, saved, _, row, risk, *_ = status_text(live, single_job=True).splitlines()
-    assert saved.startswith("checkpoint: step 55 of the run,")
-    assert risk.endswith("back to the snapshot of step 57 of the run")
+    assert saved.startswith("checkpoint: step 7 of trainer 2,")
+    assert risk.endswith("back to the snapshot of step 9 of trainer 2")
     assert row.split()[-2:] == ["10/48", "9"]
-    for step, said in (
-        (58, "10 steps completed by trainer 2"),
-        (48, "48 steps completed by trainer 1"),
-    ):
+    for step, own, whose in ((58, 10, "trainer 2"), (48, 48, "trainer 1")):
         over = replace(live, running=False, past=PastStatus(75, step, step, ""))
         text = status_text(over, single_job=True)
-        assert f"; {said}; newest checkpoint at step {step} of the run;" in text
+        assert (
+            f"{own} steps completed by {whose}; newest checkpoint at step {own} of {whose};" in text
+        )
 
 
 @pytest.mark.parametrize(
