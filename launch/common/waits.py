@@ -153,7 +153,9 @@ def _is_due(data: WaitData, reported: WaitData | None, subject_s: float) -> bool
     if (data.what, data.key, data.transfer) != (reported.what, reported.key, reported.transfer):
         # The line gives the time of the whole wait, and so would blame a brief part for all of it.
         is_brief = data.routine and data.what != reported.what and subject_s < _CHANGE_S
-        return not is_brief and data.waited_s >= reported.waited_s + _CHANGE_S
+        if is_brief and data.transfer is None:
+            return False
+        return data.waited_s >= reported.waited_s + _CHANGE_S
     interval_s = min(reported.waited_s, _REMINDER_INTERVAL_S_MAX)
     return not data.routine and data.waited_s >= max(_REMINDER_S, reported.waited_s + interval_s)
 

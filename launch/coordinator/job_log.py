@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from ftrain.comms.files.background import FileQueue, briefly
+from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, TextEvent, write_event
@@ -19,7 +18,7 @@ from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.own_steps import OwnSteps
 from ftrain.launch.coordinator.state import ObservationStore
 from ftrain.launch.reporting.summary import SummarizingLog
-from ftrain.launch.reporting.trainers import step_numbers, trainers_of
+from ftrain.launch.reporting.trainers import read_step_numbers
 
 
 class JobLog(Notifier):
@@ -45,10 +44,9 @@ class JobLog(Notifier):
         self.run_summary = events.summary
         self.summary = events.summary.enter_launch(launch, time.time())
         self.names = HostNames(spec, self.summary)
-        trainers = briefly(lambda: trainers_of(Path(spec.run_dir)), ())
         checkpoint = spec.config.checkpoint
         paths = (spec.run_dir, checkpoint.dir, checkpoint.remote)
-        self.steps = OwnSteps(step_numbers(trainers), paths)
+        self.steps = OwnSteps(read_step_numbers(spec.run_dir), paths)
         for choice in self.summary.choices:  # that an earlier coordinator has heard of
             self.steps.keep(choice.data.left_behind)
         super().__init__(events, launch, self._word)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.files.background import briefly
 from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.runtime.extensions.experiment.records import several_trainers
@@ -59,6 +60,11 @@ def step_text(trainers: Sequence[TrainerStatus], step: int) -> str:
 def step_numbers(trainers: Sequence[TrainerStatus]) -> StepNumbers:
     """The conversion of stored steps, as far as ``trainers`` reach."""
     return StepNumbers((one.first_step, one.step_offset) for one in trainers)
+
+
+def read_step_numbers(run_dir: str) -> StepNumbers:
+    """A run directory's conversion of steps; none if its file system does not answer at once."""
+    return briefly(lambda: step_numbers(trainers_of(Path(run_dir))), StepNumbers())
 
 
 def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:

@@ -49,7 +49,7 @@ from ftrain.launch.common.leader_address import (
 from ftrain.launch.common.run_directory import RunDirectory
 from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
 from ftrain.launch.reporting.hosts import exit_code_of_others, other_coordinator
-from ftrain.launch.reporting.trainers import step_numbers, trainers_of
+from ftrain.launch.reporting.trainers import read_step_numbers
 from ftrain.launch.supervisor.host_status import HostStatus
 from ftrain.launch.supervisor.metrics import start_exporter
 from ftrain.launch.supervisor.notifying import end_reason, report_job_end, report_job_start
@@ -514,8 +514,7 @@ class JobSupervisor:
                 code = EXIT_SAVED if result == EXIT_SAVED else code
                 was_spare = result == 0
         if file := briefly(self._read_node_file, None):
-            trainers = briefly(lambda: trainers_of(Path(self._job.run_dir)), ())
-            self._rescue_text = step_numbers(trainers).convert(file.rescue)
+            self._rescue_text = read_step_numbers(self._job.run_dir).convert(file.rescue)
             self._epoch = file.epoch
         if was_spare:
             code = await self._members_exit_code(outage)

@@ -34,7 +34,7 @@ class RankView:
 
     @property
     def fault_step(self) -> int:
-        """That boundary as ``at_step`` counts."""
+        """The last boundary reached, as ``at_step`` counts."""
         return fault_step(self.page, self.step)
 
     @property

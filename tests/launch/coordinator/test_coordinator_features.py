@@ -22,6 +22,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.events import parse_event
+from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.launch.coordinator import admission
 from ftrain.launch.coordinator.features import base, standard
 from ftrain.launch.coordinator.features.audits import Audits
@@ -44,6 +45,7 @@ from ftrain.launch.coordinator.features.save_requests import SaveRequests
 from ftrain.launch.coordinator.features.state_disk import StateDisk
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.features.withdrawals import Withdrawals
+from ftrain.launch.coordinator.own_steps import OwnSteps
 from ftrain.launch.coordinator.state import RecoveryState
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.effects import (
@@ -89,6 +91,7 @@ class Job:
         self.machine = mock.Mock(hard=MembershipHard(), phase=Phase.RUNNING, members=(0,))
         self.machine.reports = self.machine.member_reports.return_value = (REPORT,)
         self.log = mock.Mock(summary=RunSummary().enter_launch("1", 0.0))
+        self.log.steps = OwnSteps(StepNumbers())
         self.log.announce_last = mock.AsyncMock()
         self.state = mock.Mock(directory=tmp_path)
         self.state.recovery.state = RecoveryState()

@@ -56,7 +56,7 @@ def test_line_of_an_incident() -> None:
 def test_a_trainer_without_state_does_not_restart_from_the_previous_ones_checkpoint() -> None:
     failed = incident(RestorePlan("durable", VersionId(3, 400)))
     record = make_record(failed, heard_ns=11 * SECOND, closed_ns=12 * SECOND, one_host=True)
-    assert "Restarted from the trainer's beginning in" in replace(record, step_offset=400).line
+    assert "Restarted from the beginning in" in replace(record, step_offset=400).line
     assert "Restarted from the checkpoint of step 400 in" in replace(record, step_offset=300).line
 
 
