@@ -31,7 +31,7 @@ Describing what is trained:
 
 - ``description.py``: turns live values into a *description*, a short text for each name.
 - ``set_up.py``: describes what the script has set up, and the values that its loop reads.
-- ``session_call.py``: a Session's output folder and seed.
+- ``script_values.py``: the script's seed, and a Session's output folder.
 - ``source.py``: describes the script's code, without its logging.
 - ``callees.py``: the known loggers and savers, and whether a call resolves to one.
 - ``weights.py``: fingerprints the initial weights, and notices whether the script loaded them.

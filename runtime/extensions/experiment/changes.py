@@ -63,6 +63,7 @@ def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> 
         "directory": os.fsencode(os.getcwd()).decode(errors="replace"),
         "limits": call.limits or [],
         "seed": call.seed,
+        "torch_seed": call.torch_seed,
         "batch": call.batch,
         "world_size": environment.world_size,
     }
@@ -87,7 +88,7 @@ def identify(
     return identity, weights
 
 
-def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
+def record_of_release(small: Mapping[str, Any], now: Identity, total_steps: int | None) -> Record:
     """A record for state that a version before 0.4.0 has saved, which has only a few settings."""
     state = small["state"]
     recorded = state.get("hyperparameters")
@@ -95,7 +96,11 @@ def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
     # Without the script's own values, only a scheduler's initial rate shows what it has set.
     known = [g for one in groups for g in one if recorded or "initial_lr" in g]
     settings = settings_of(known if recorded else [{"lr": g["initial_lr"]} for g in known])
-    return Record(identity=replace(now, settings=settings, world_size=small["world"][1]))
+    identity = replace(now, settings=settings, world_size=small["world"][1])
+    if total_steps and total_steps < small["step"]:  # so its limit was at least that step
+        limits = [small["step"] if one == total_steps else one for one in now.limits]
+        identity = replace(identity, limits=limits)
+    return Record(identity=identity, ended=small["step"] == total_steps)
 
 
 def training_data(run: RunState, call: TrainerCall) -> list[Any]:
@@ -221,10 +226,10 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
             for one in (before, now)
         )
         found = differences(old, new, circumstances_of(before, now, situation))
-    apart = []
+    apart = [] if situation.restart else [Difference(SEED, before.seed, now.seed)]
     # A script's own seed may follow the number of ranks.
-    if not situation.restart and (same_size or now.trainer):
-        apart.append(Difference(SEED, before.seed, now.seed))
+    if same_size and not situation.restart:
+        apart.append(Difference(SEED, before.torch_seed, now.torch_seed))
     if same_size:
         apart.append(Difference("the batch size", before.batch, now.batch))
     return [one for one in apart if one.before and one.after and one.before != one.after] + found

@@ -362,6 +362,10 @@ class Chooser:
     def _starting(self, number: int, why: str, facts: Facts | None) -> Choice:
         """The choice of no saved state, instead of the run of ``facts``."""
         record = Record(identity=self._now, number=number)
+        has_left_out = self._call.expects_state and self._call.skips_checkpoint
+        if has_left_out and self._can_restart and number == self._next_number:
+            request = StartRequest(number, why)  # so that it loads what the script asks for
+            return self._with_history(Choice(Source.NONE, number, request=request), None)
         if obstacle := self._obstacle():
             if facts is not None and facts.changes.texts() and not facts.asks_new:
                 return self._refusal(facts, obstacle)

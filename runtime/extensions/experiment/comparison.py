@@ -150,7 +150,7 @@ class Comparison:
         now = replace(one.now, **self._of_loop)
         record, known = one.record, situation or one.situation
         if not self._compares_settings(record):
-            now = replace(now, configuration={}, settings={}, seed=now.seed if now.trainer else "")
+            now = replace(now, configuration={}, settings={}, torch_seed="")
         changes = changes_of(record, now, known, one.of_loop, self._restored_names.__contains__)
         return Facts(
             record, now, changed(changes, frozen=one.frozen, trainable=one.trainable), known

@@ -56,7 +56,7 @@ from ftrain.runtime.extensions.experiment.rules import (
     OTHER,
     OTHER_MEANING,
 )
-from ftrain.runtime.extensions.experiment.session_call import call_of_session
+from ftrain.runtime.extensions.experiment.script_values import add_script_values
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import Owner, ReadSaved
@@ -95,7 +95,9 @@ class Experiment(Owner):
         self.is_trainer = call is not None
         self.reads_plan = not (history.has_trained and environment.context is not None)
         self._run = run
-        self._described = call or call_of_session(run, environment, arguments or {})
+        own_call = TrainerCall(parts={"Session": arguments}, overrides=run.training.overrides)
+        self._described = call or own_call
+        add_script_values(self._described, run, environment)
         run.sizes.change(epoch_steps=self._described.epoch_steps)
         self.comparison = Comparison(run, environment, self._described, history)
         self.new_values = NewValues(run.training)
@@ -181,7 +183,8 @@ class Experiment(Owner):
             self._follow_size(small, saved)
             return True
         self.comparison.see_objects(small["state"].get("objects", {}))
-        own = saved[-1] if saved else record_of_release(small, self.comparison.now)
+        now, total_steps = self.comparison.now, self._run.total_steps
+        own = saved[-1] if saved else record_of_release(small, now, total_steps)
         if self.choice is None or self.choice.source is not Source.CHECKPOINT:
             if self.reads_plan:
                 known = self.history.records if self.history.step == small["step"] else []
@@ -565,7 +568,8 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
         step = next((one.step for one in DurableStore(folder).versions()), -1)
     saved = [one for one in records.read_trainers(folder) if one.first_step < step]
     if not saved:
-        return step >= 0 and not is_outdated
+        request = context.formation.request if context else None
+        return step >= 0 and not is_outdated and not (request and request.run)
     now = Identity(**place_of(call, history.count, environment))
 
     def compare(record: Record, situation: Situation) -> Facts:

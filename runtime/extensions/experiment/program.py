@@ -38,6 +38,7 @@ class TrainerCall:
     folder: Callable[[], str] = str  # where it has put its checkpoints, once it has trained
     epoch_steps: int = 0  # if its limit is a number of epochs, and their length is known
     seed: str = ""
+    torch_seed: str = ""  # of this rank's generator, if the trainer names no seed
     batch: str = ""
     datasets: list[Any] | None = None  # None: those of the Session's data
     expects_state: bool | None = None  # what the adapter was told before it set the trainer up

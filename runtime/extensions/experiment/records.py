@@ -41,6 +41,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     resolves_calls: bool = False  # False: those two have the code digests of version 0.5.0
     libraries: dict[str, str] = {}  # their versions
     seed: str = ""
+    torch_seed: str = ""  # of this rank's generator, if the trainer names no seed
     batch: str = ""
     data: dict[str, Any] = {}  # a summary, from a few samples
     content: str = ""  # a digest of all of it

@@ -30,7 +30,7 @@ from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
 pytestmark = pytest.mark.slow
 
 RELEASES = Path(__file__).parents[2] / "compat" / "releases"
-SEEDS = range(int(os.environ.get("TEST_SEQUENCES", "36")))
+SEEDS = range(*map(int, os.environ.get("TEST_SEQUENCES", "0:36").split(":")))
 LAUNCHES = 7
 
 SCRIPT = """
@@ -295,9 +295,9 @@ class Reference:
             is_unclear = (
                 found & IGNORED or in_dated_folder or (is_shorter and plan.steps <= run.step)
             )
-            return (
-                is_unclear and "folder" not in found and (not run.finished or plan.steps > run.step)
-            )
+            # The oldest releases have not recorded the limit, and so not whether it was reached.
+            may_go_on = not run.finished or plan.steps > run.step or "steps" in run.unseen
+            return is_unclear and may_go_on and "folder" not in found
 
         assert flag == "auto"
         assert not seen.steps
@@ -318,7 +318,7 @@ class Reference:
         if not seen.steps and not seen.stopped:
             # A stopped run whose limit is lowered to its step ends there.
             assert not found & (OF_RESULT if run.finished else SETTINGS)
-            assert run.step == plan.steps or "steps" in run.unseen
+            assert run.step == plan.steps
             return "result"
         assert not found & IGNORED
         is_new_job = "{job}" in plan.folder and "folder" not in run.unseen
@@ -334,19 +334,15 @@ class Reference:
     def _check_leaving(self, newest, plan, flag, seen, run):
         """The launch has started a new run, or gone back to an earlier one."""
         assert flag != "continue"
+        is_requeued = newest.begun_by is not None and same_command(newest.begun_by, plan)
+        if run is None and (flag == "auto" or (flag == "new" and is_requeued)):
+            found = newest.differs(plan)
+            if plan.steps > newest.plan.steps:
+                assert found - {"steps", "library", "logging"}, "a higher limit has not continued"
+            elif not newest.finished and "folder" not in found:
+                assert found - DRIFT, "drift has abandoned a run"
         if newest.finished:
             return
-        has_only_drifted = newest.differs(plan) <= DRIFT | {"folder"}
-        is_requeued = newest.begun_by is not None and same_command(newest.begun_by, plan)
-        if run is None and has_only_drifted and not flag.isdigit():
-            in_other_folder = [one for one in self.runs if one.plan.folder == plan.folder]
-            is_clear = "folder" not in newest.differs(plan) or not in_other_folder
-            is_hidden = any(
-                not one.differs(plan) & (SETTINGS | {"folder"}) for one in self.runs[:-1]
-            )
-            assert not is_clear or is_hidden or (flag == "new" and not is_requeued), (
-                "drift has abandoned a run"
-            )
         if seen.steps:
             kept = re.search(r"kept, unfinished at step (\d+)\. .*launch\.run=(\d+)", seen.shown)
             assert kept is not None
@@ -417,7 +413,7 @@ def as_released(release):
 
 def unseen_by(known):
     if known is None:
-        return frozenset(EDITS) - {"lr"}
+        return frozenset(EDITS) - {"lr"}  # and a limit below its step
     unseen = {"label", "seed", "library"}
     return frozenset(
         unseen if "configuration" in known["identity"] else unseen | {"gain", "loss", "code"}
@@ -430,7 +426,7 @@ def unseen_by(known):
 def edited(plan, earlier, rng):
     if earlier and rng.random() < 0.2:
         return rng.choice(earlier)
-    names = rng.sample(sorted(EDITS), rng.choice((0, 0, 1, 1, 1, 2, 3)))
+    names = rng.sample([*sorted(EDITS), "steps", "steps"], rng.choice((0, 0, 1, 1, 1, 2, 3)))
     return replace(
         plan,
         **{

@@ -31,6 +31,7 @@ from ftrain.runtime.base.patching.switches import disable
 from ftrain.runtime.base.rank_process import set_launcher
 from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand, stored_seed
 from ftrain.runtime.extensions.experiment.program import PROGRAM
+from ftrain.runtime.integrations import driver
 from ftrain.runtime.integrations.attach import forget_attached
 
 UNUSED_FEATURES = tuple(one for one in OPTIONAL_FEATURES if one != "fingerprints")
@@ -90,8 +91,7 @@ def launch(script, arguments=(), run="auto", *, overrides=False, by_hand=False, 
     command = TypedCommand("", " ".join([script.name, *arguments]), command_digests(arguments))
     newest = next((one.fence for one in store.versions()), None)
     name = f"launch-{store.survey().fence}-{os.urandom(4).hex()}"
-    store.directory.mkdir(parents=True, exist_ok=True)
-    Claim(store.directory, name).take_over()
+    Claim(store.directory, name).add()
     seed = stored_seed(store, newest, run, command.digests)
     seed = seed or random.Random(store.survey().fence).getrandbits(48)
     for result.starts in range(1, 5):
@@ -128,7 +128,9 @@ def _start(script, arguments, context, result, variables):
     environment = {CONTEXT_VARIABLE: encode_context(context)}
     set_launcher(result)
     try:
-        with patch.dict(os.environ, environment), redirect_stderr(shown):
+        # A rank has no test's loops around its script.
+        no_loops = patch.object(driver, "loop_variables", dict)
+        with patch.dict(os.environ, environment), redirect_stderr(shown), no_loops:
             try:
                 seed_rank()
                 execute(script, arguments, result.found)
