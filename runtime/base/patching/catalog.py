@@ -442,7 +442,7 @@ FINGERPRINTS = _optional(
     "fingerprints",
     "a resume does not notice other weights or settings, nor a complete run other data",
     "`Module.load_state_dict` and transformers' `from_pretrained`, to see which weights the script "
-    "has loaded. Reads a few elements of each weight and dataset, the settings and the source",
+    "has loaded. Reads a few elements of each weight, the datasets, the settings and the source",
 )
 CACHED = _optional(
     "cached",

@@ -340,7 +340,7 @@ def _limit_text(limits: _Limits) -> str:
 
 def _is_of_schedule(one: Difference, now: Identity) -> bool:
     """A trainer's other settings only repeat its limit.  A script's code may compute from one."""
-    return "scheduler" in one.name or not now.trainer
+    return "sched" in one.name or not now.trainer
 
 
 # ---- the rest

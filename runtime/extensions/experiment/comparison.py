@@ -114,7 +114,15 @@ class Comparison:
 
     def see_objects(self, saved: Mapping[str, Any]) -> None:
         """Take the ``saved`` states of the registered objects, which show what a restore sets."""
-        self._saved_objects = saved
+        training = self._run.training
+        self._saved_objects = {
+            name: state
+            for name, state in saved.items()
+            if not (
+                training.overrides
+                and training.hyperparameters.is_scheduler(training.objects.get(name))
+            )
+        }
 
     def compare(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Facts:
         """Compare the set-up with ``saved``, whose tensors ``read`` may give."""

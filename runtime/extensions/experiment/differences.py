@@ -29,7 +29,7 @@ _SIZED = re.compile(
     re.IGNORECASE,
 )
 _LIMITED = re.compile(
-    r"scheduler|^(?!.*accumul).*(?<![a-z])(epochs?|steps|iters|iterations|updates|t_max)$",
+    r"sched|milestones|^(?!.*accumul).*(?<![a-z])(epochs?|steps|iters|iterations|updates|t_max)$",
     re.IGNORECASE,
 )
 _WHOLE_NUMBERS = re.compile(r"[\d\[\], ]+")

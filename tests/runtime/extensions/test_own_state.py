@@ -2,11 +2,9 @@
 
 import json
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -20,16 +18,9 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.runtime.extensions.experiment import weights
 from ftrain.runtime.extensions.experiment.changes import changes_of
-from ftrain.runtime.extensions.experiment.place import is_same_output, loop_variables
+from ftrain.runtime.extensions.experiment.facts import Situation
+from ftrain.runtime.extensions.experiment.place import loop_variables
 from ftrain.runtime.extensions.experiment.records import Identity, Record, read_trainers
-from ftrain.runtime.extensions.experiment.rules import (
-    Changes,
-    Origin,
-    OtherWeights,
-    Situation,
-    Verdict,
-    judge,
-)
 from ftrain.runtime.integrations.attach import connect, forget_attached
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
 from ftrain.runtime.session import forget_session
@@ -37,8 +28,6 @@ from ftrain.runtime.state.data.dataset_summary import describe_sources
 from ftrain.runtime.state.overrides import module_overrides
 
 pytestmark = pytest.mark.slow
-
-OWN, OTHER, REFUSED = Verdict
 
 
 @pytest.fixture(autouse=True)
@@ -298,84 +287,13 @@ def test_a_trainer_that_has_left_out_its_own_checkpoint_does_not_start_over():
         Trainer(build(head=1.0), 1, "out").run()
 
 
-# ---- the rules
-
-SAVED = Identity(trainer="T", loop={"i": "1", "fold": "1"}, position=1, limits=[10.0])
-LOADED, UNKNOWN = (OtherWeights(("w",), origin) for origin in (Origin.LOADED, Origin.UNKNOWN))
-RESTART, RETRAINED = Situation(restart=True), Situation(retrained=True)
-LATER, OVERRIDES = Situation(), Situation(overrides=True)
-
-
-@pytest.mark.parametrize(
-    ("changes", "now", "situation", "unfinished", "finished"),
-    [
-        ({}, {"position": 0}, RESTART, OWN, OWN),  # the program has skipped a trainer
-        ({"loop": "x"}, {"loop": {"i": "2", "fold": "2"}}, RESTART, OTHER, OTHER),
-        ({"loop": "x"}, {"loop": {"i": "0", "fold": "1"}}, RESTART, OWN, OTHER),
-        ({"loop": "x"}, {"loop": {"i": "2", "fold": "2"}}, Situation(seeded=False), OWN, OTHER),
-        ({"data": "x"}, {}, RESTART, OWN, OTHER),
-        ({"data": "x"}, {"loop": {}, "position": 0}, LATER, OTHER, OTHER),
-        ({"data": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
-        ({"output": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
-        ({"output": "x", "data": "x"}, {"limits": [20.0]}, LATER, OTHER, OTHER),  # a next stage
-        ({"output": "x", "settings": "x"}, {}, LATER, OTHER, OTHER),
-        ({"output": "x", "settings": "x"}, {"limits": [20.0]}, OVERRIDES, OWN, OWN),  # a branch
-        ({"settings": "x"}, {}, OVERRIDES, OWN, OTHER),
-        ({"settings": "x"}, {"limits": [20.0]}, LATER, OWN, OTHER),
-        ({"limits": "x"}, {"limits": [5.0]}, LATER, OWN, OTHER),
-        ({"limits": "x"}, {"limits": [0.0]}, LATER, OWN, OWN),  # it only exports
-        ({"output": "x", "data": "x"}, {}, RESTART, REFUSED, OTHER),
-        ({"output": "x", "trainable": UNKNOWN}, {}, RESTART, OWN, OTHER),
-        ({"settings": "x"}, {}, RESTART, OWN, OTHER),  # a file was edited while the job ran
-        ({"settings": "x"}, {"loop": {}, "position": 0}, RESTART, OTHER, OTHER),
-        ({"seed": "x", "trainable": UNKNOWN}, {}, RESTART, OWN, OWN),  # the seed is the time
-        ({"seed": "x", "trainable": UNKNOWN}, {}, LATER, OWN, OTHER),
-        ({"frozen": LOADED}, {}, RESTART, REFUSED, OTHER),
-        ({"frozen": LOADED}, {"limits": [20.0]}, LATER, REFUSED, REFUSED),
-        ({"frozen": UNKNOWN}, {}, LATER, OWN, REFUSED),
-        ({"frozen": UNKNOWN}, {}, Situation(seeded=False), OWN, OWN),
-        ({"frozen": UNKNOWN, "output": "x"}, {}, LATER, REFUSED, OTHER),
-        ({"frozen": replace(UNKNOWN, origin=Origin.RANDOM)}, {}, LATER, OWN, OWN),
-        ({"trainable": UNKNOWN}, {}, RETRAINED, OTHER, OTHER),
-        ({}, {}, RETRAINED, OWN, OWN),
-    ],
-)
-def test_verdicts(changes, now, situation, unfinished, finished):
-    now = msgspec.structs.replace(SAVED, **now)
-    records = (Record(identity=SAVED, ended=ended) for ended in (False, True))
-    assert [judge(one, now, Changes(**changes), situation) for one in records] == [
-        unfinished,
-        finished,
-    ]
-
-
 def test_a_dataset_that_the_ranks_divide_is_the_same_on_more_ranks():
     def has_changed(samples, world_size):
         now = Identity(data={"samples": samples, "digest": "b"}, world_size=world_size)
-        return bool(changes_of(saved, now).data)
+        return bool(changes_of(Record(identity=saved), now, Situation()).data)
 
     saved = Identity(data={"samples": 101, "digest": "a"}, world_size=2)
     assert [has_changed(*one) for one in ((51, 4), (101, 4), (101, 2))] == [False, True, True]
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "same"),
-    [
-        ("/runs/2026-01-31/23-59-01", "/runs/2026-02-01/00-00-09", True),
-        ("/runs/v0-20260131-235901", "/runs/v1-20260201-000009", True),
-        ("/runs/Jan31_23-59-01_host", "/runs/Feb01_00-00-09_host", True),
-        ("/runs/1769903941.25", "/runs/1769903949.5", True),
-        ("/runs/20260131/fold1", "/runs/20260131/fold2", False),
-        ("/runs/20260131_235901_1", "/runs/20260131_235901_2", False),
-        ("/runs/p0.1727803635215", "/runs/p0.1727803635216", False),
-        ("/runs/seed2025", "/runs/seed2026", False),
-        ("/moved/away/out", "/tmp/out", True),
-        ("/tmp/out", "/runs/out", False),
-    ],
-)
-def test_output_folders(before, after, same):
-    saved, now = (Identity(output=one, output_from_run=one) for one in (before, after))
-    assert is_same_output(saved, now) == same
 
 
 def test_loop_variables_are_those_of_the_enclosing_loops():

@@ -162,27 +162,54 @@ def test_a_higher_limit_continues_and_names_the_other_differences(launch, capsys
     assert "differs" not in capsys.readouterr().err
     trained, result = launch("--steps=10", "--weight=2", "--dropout=0.5")
     assert trained == [8, 9]
-    named = "Dropout.p is 0.5, and was 0; config.loss.weight is 2, and was 1."
-    assert f"although it differs from the saved run: {named}" in capsys.readouterr().err
+    named = "Dropout.p is 0.5, and was 0; config.loss.weight is 2, and was 1; the limit is 10"
+    assert f"although {named}" in capsys.readouterr().err
     changed = {one.subject for one in NOTES if one.severity is Severity.CHANGED}
     assert changed == {"Dropout.p", "config.loss.weight"}
     assert launch("--steps=10", "--weight=2", "--dropout=0.5") == ([], result)
 
 
-def test_a_rate_that_the_restore_has_overruled_does_not_count_as_trained(launch, tmp_path):
-    launch()
-    result = launch("--steps=8", "--lr=0.2")[1]
-    with pytest.raises(ftrain.StateError, match=r"optimizer\.lr is 0\.2, and was 0\.1"):
+def with_config(*keys):
+    return 'config=["', 'config=["' + "".join(f'{key}", "' for key in keys)
+
+
+def test_a_new_rate_is_refused_until_the_user_says_what_is_meant(launch, tmp_path):
+    first = launch()[1]
+    with pytest.raises(ftrain.StateError, match=r"lr is 0\.2.*would ignore.*run=continue.*run=new"):
         launch("--steps=8", "--lr=0.2")
-    assert launch("--steps=8") == ([], result)
-    in_loop = (
-        "    optimizer.step()",
-        "    optimizer.param_groups[0]['lr'] = args.lr; optimizer.step()",
+    assert launch() == ([], first)
+    trained, result = launch("--steps=8", "--lr=0.2", edit=with_config("launch.run=continue"))
+    assert trained == [6, 7]
+    assert launch("--steps=8", "--lr=0.2") == ([], result)
+    plain = launch("--steps=8", "--lr=0.2", RUN=tmp_path / "plain")
+    assert launch("--steps=8", "--lr=0.2", edit=with_config("launch.run=new")) == plain != result
+
+
+def test_a_loop_that_reads_a_new_rate_goes_on_only_if_it_sets_it(launch, tmp_path):
+    sets = "    optimizer.step()", "    optimizer.param_groups[0]['lr'] = args.lr; optimizer.step()"
+    launch(edit=sets)
+    trained, result = launch("--steps=8", "--lr=0.2", edit=sets)
+    assert trained == [6, 7]
+    assert launch("--steps=8", "--lr=0.2", edit=sets) == ([], result)
+    reads = {"edit": ("* 1.5", "* (1 + args.lr)"), "RUN": tmp_path / "other"}
+    first = launch(**reads)[1]
+    with pytest.raises(ftrain.StateError, match="would ignore a new value"):
+        launch("--steps=8", "--lr=0.2", **reads)
+    assert launch(**reads) == ([], first)
+
+
+def test_a_value_in_a_call_that_is_named_like_logging_counts(launch):
+    edit = "    trained.append(step)", "    tracker.track(model, args.samples)"
+    script = (
+        "GAIN = 1.0",
+        "GAIN = 1.0\nclass Clamp:\n"
+        "    def track(self, model, most): model.out.weight.data.clamp_(max=most / 10)\n"
+        "tracker = Clamp()",
     )
-    other = {"edit": in_loop, "RUN": tmp_path / "other"}
-    launch(**other)
-    result = launch("--steps=8", "--lr=0.2", **other)[1]
-    assert launch("--steps=8", "--lr=0.2", **other) == ([], result)
+    both = SCRIPT, SCRIPT.replace(*edit).replace(*script)
+    launch(edit=both)
+    with pytest.raises(ftrain.StateError, match=r"args\.samples is 2, and was 1"):
+        launch("--samples=2", edit=both)
 
 
 def test_a_run_without_a_description_is_compared_by_its_hyperparameters(launch, monkeypatch):
@@ -197,5 +224,5 @@ def test_a_run_without_a_description_is_compared_by_its_hyperparameters(launch, 
 
 def test_the_printed_setting_takes_the_state_in_spite_of_an_edit(launch):
     first = launch()[1]
-    unchecked = 'config=["', 'config=["launch.disabled_features=[fingerprints]", "'
+    unchecked = with_config("launch.disabled_features=[fingerprints]")
     assert launch("--clip=0.1", "--lr=1", edit=unchecked) == ([], first)

@@ -10,10 +10,11 @@ import pytest
 import torch
 
 from ftrain.runtime.extensions.experiment.changes import changes_of, limit_of
+from ftrain.runtime.extensions.experiment.facts import Facts, Limit, Situation
 from ftrain.runtime.extensions.experiment.harmless import ORIGIN, is_harmless
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
-from ftrain.runtime.extensions.experiment.rules import Situation, Verdict, is_extended, judge
+from ftrain.runtime.extensions.experiment.rules import Verdict, decide
 from ftrain.runtime.extensions.experiment.set_up import describe_set_up
 from ftrain.runtime.integrations import trainer_settings
 from ftrain.runtime.integrations.huggingface import HuggingFaceAdapter
@@ -26,19 +27,24 @@ def identity(call, model=None, **fields):
     training = SimpleNamespace(models=models, optimizers={}, objects={})
     run = SimpleNamespace(training=training, data=SimpleNamespace(data=None))
     known = {"limits": call.limits or [], "seed": call.seed, "batch": call.batch, "world_size": 1}
+    known["trainer"] = "Trainer"
     return Identity(configuration=describe_set_up(run, call), **known | fields)
+
+
+def facts(saved, now, *, ended, **situation):
+    record, situation = Record(identity=saved, ended=ended), Situation(**situation)
+    return Facts(record, now, changes_of(record, now, situation), situation)
 
 
 def verdicts(saved, now):
     """For an unfinished and a finished trainer."""
-    changes = changes_of(saved, now)
-    records = (Record(identity=saved, ended=ended) for ended in (False, True))
-    return [judge(one, now, changes, Situation()) for one in records]
+    return [decide(facts(saved, now, ended=ended)).verdict for ended in (False, True)]
 
 
 def trains(saved, now):
     """Whether a launch after the end trains anew or further."""
-    return verdicts(saved, now)[1] is Verdict.OTHER or is_extended(saved, now)
+    found = facts(saved, now, ended=True)
+    return decide(found).verdict is Verdict.OTHER or found.changes.limit is Limit.HIGHER
 
 
 def another(value):
@@ -142,7 +148,7 @@ def test_only_what_follows_the_number_of_ranks_may_change_with_it(arguments):
     for other in ({"learning_rate": 0.1}, {"optim": "sgd"}):
         resized = of_arguments(edited(arguments, **other), world_size=4)
         assert trains(saved, resized)
-        assert not changes_of(saved, resized, Situation(restart=True)).settings  # an elastic job
+        assert not facts(saved, resized, ended=False, restart=True).changes.values  # elastic
 
 
 def test_a_path_is_the_same_in_any_spelling_and_after_a_move(arguments, tmp_path, monkeypatch):
