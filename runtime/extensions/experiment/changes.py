@@ -21,7 +21,6 @@ from ftrain.runtime.extensions.experiment.differences import (
     Circumstances,
     Difference,
     differences,
-    is_scaled,
 )
 from ftrain.runtime.extensions.experiment.facts import Changes, Folder, Limit, Situation
 from ftrain.runtime.extensions.experiment.harmless import is_harmless
@@ -312,11 +311,12 @@ def _limits(saved: Identity, now: Identity, of_loop: Sequence[Difference]) -> _L
     # A loop may count its steps or epochs by itself.
     pairs = pairs or [one.numbers for one in of_loop if one.numbers and one.is_limit]
     growth = now.world_size / saved.world_size if saved.world_size else 1.0
-    if growth == 1:
-        return pairs
-    return [
-        (old, new) for old, new in pairs if not (old and new and is_scaled(old, new, 1 / growth))
-    ]
+
+    def follows_ranks(old: float | None, new: float | None) -> bool:
+        # Each epoch's last batch is rounded.
+        return bool(old and new and math.isclose(new, old / growth, rel_tol=0.1, abs_tol=1))
+
+    return [pair for pair in pairs if growth == 1 or not follows_ranks(*pair)]
 
 
 def _limit_change(limits: _Limits) -> Limit:

@@ -320,7 +320,8 @@ class Chooser:
     def _continuing(self, facts: Facts, path: str) -> Choice:
         environment, record = self._environment, facts.record
         step = self._own_step(record)
-        finished = facts.finished and not environment.config.fleet.coordinator  # the groups decide
+        # Replica groups decide together whether a trainer has finished.
+        finished = facts.finished and not (environment.config.fleet.coordinator and self._call.name)
         text = messages.continues(environment, facts, step, self._source_text(record, path))
         report = ChoiceReport("continued", record.number, self._left_behind(record))
         if finished:

@@ -179,11 +179,7 @@ def _follows_size(one: Difference, growth: float) -> bool:
         return True
     if one.numbers is None or one.changes_meaning:
         return False
-    return is_scaled(*one.numbers, growth)
-
-
-def is_scaled(before: float, after: float, growth: float) -> bool:
-    """Whether a number was scaled with the number of ranks, which has grown by this factor."""
+    before, after = one.numbers
     rounding = max(growth, 1) if before.is_integer() and after.is_integer() and before > 8 else 0
     scaled = (before * growth**power for power in (1, -1, 0.5))
     return any(math.isclose(after, value, rel_tol=1e-6, abs_tol=rounding) for value in scaled)

@@ -29,7 +29,7 @@ from ftrain.runtime.extensions.experiment.records import Record, write_trainers
 from ftrain.runtime.extensions.experiment.set_up import describe_models
 from ftrain.runtime.extensions.experiment.weights import thinned
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
-from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.backends.standalone import StandaloneBackend
 from ftrain.runtime.step.monitor.allow_idle import allow_idle
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
@@ -67,8 +67,10 @@ class ExperimentObserver(StepObserver):
             self._take_over()
         if self._writes and experiment.record.token:
             directory, token = experiment.claimed_directory(), experiment.record.token
-            launched = self._generation.environment.context is not None
-            PROGRAM.at_end(partial(_record_script_end, directory, token, launched=launched))
+            backend = self._generation.backend
+            is_alone = self._generation.environment.context is None
+            alone = backend if is_alone and isinstance(backend, StandaloneBackend) else None
+            PROGRAM.at_end(partial(_record_script_end, directory, token, alone))
 
     def _take_over(self) -> None:
         """A trainer, or a Session that starts a new run, is about to train."""
@@ -97,6 +99,8 @@ class ExperimentObserver(StepObserver):
     def loop_started(self) -> None:
         """The script is at its loop."""
         self._experiment.loop_began()
+        if self._run.finished:  # before the code after an epoch's steps can run again
+            self._experiment.confirm(trains=False)
 
     def step_began(self, now_ns: int) -> None:
         """The run continues."""
@@ -132,8 +136,6 @@ class ExperimentObserver(StepObserver):
     def close(self) -> None:
         """Leave what the next trainer needs."""
         experiment, history, step = self._experiment, self._history, self._run.step
-        if self._first_step >= 0 and self._writes and _is_interrupted(self._generation.backend):
-            write_end(experiment.claimed_directory(), experiment.record.token, RunEnd.BY_HAND)
         if self._first_step < 0 or experiment.call is None:
             experiment.leave_unconfirmed()
             return
@@ -209,8 +211,21 @@ class ExperimentObserver(StepObserver):
             barrier.wait(Point.LOADED)
 
     def _pin_previous(self) -> None:
+        """Keep the newest checkpoint of the previous run or trainer, instead of its older one."""
         *others, previous = self._experiment.earlier
-        self._experiment.earlier = [*others, self._ended(previous)]
+        previous = self._ended(previous)
+        keys = [
+            previous.checkpoint,
+            *(one.checkpoint for one in others if one.number != previous.number),
+        ]
+        for index, one in enumerate(others):
+            if previous.checkpoint and one.checkpoint and one.checkpoint not in keys:
+                with suppress(FtrainError):  # it only takes room
+                    DurableStore(self._experiment.claimed_directory()).pin(
+                        one.checkpoint, pinned=False
+                    )
+                    others[index] = replace(one, checkpoint=None)
+        self._experiment.earlier = [*others, previous]
 
     def _await_checkpoint(self, step: int, barrier: RestoreBarrier) -> None:
         """Wait for the checkpoint while its files grow, or for a stop, which saves it too."""
@@ -263,14 +278,13 @@ def _leave_unconfirmed(reference: weakref.ref[Experiment]) -> None:
         experiment.leave_unconfirmed()
 
 
-def _is_interrupted(backend: Backend) -> bool:
-    """Whether Ctrl-C has stopped a script without the launcher, which records that itself."""
-    return isinstance(backend, StandaloneBackend) and backend.interrupted
-
-
-def _record_script_end(directory: Path, token: str, *, launched: bool) -> None:
-    """The script has ended, in any way.  Without the launcher, its exit code is not known."""
-    has_succeeded = PROGRAM.succeeded if launched else not hasattr(sys, "last_value")
+def _record_script_end(directory: Path, token: str, alone: StandaloneBackend | None) -> None:
+    """The script has ended.  ``alone``: if it has no launcher to know how."""
+    error = getattr(sys, "last_value", None)
+    if alone is not None and (alone.interrupted or isinstance(error, KeyboardInterrupt)):
+        write_end(directory, token, RunEnd.BY_HAND)
+        return
+    has_succeeded = PROGRAM.succeeded if alone is None else not (error or alone.stop_asked)
     if has_succeeded and read_end(directory, token) is not RunEnd.BY_HAND:
         write_end(directory, token, RunEnd.SCRIPT_ENDED)
 

@@ -46,7 +46,7 @@ from ftrain.runtime.extensions.experiment.choice import (
     situation_of,
 )
 from ftrain.runtime.extensions.experiment.comparison import Comparison
-from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Situation
+from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, Situation
 from ftrain.runtime.extensions.experiment.new_values import NewValues
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
@@ -121,6 +121,7 @@ class Experiment(Owner):
         # The choice, and what is left to do about it.
         self.choice: Choice | None = None
         self._is_open = False
+        self._is_spare = context is not None and context.formation.standby
         self._has_refused = False
         self._chooser: Chooser | None = None  # on the rank that has chosen
         self._unconfirmed: RestoreBarrier | None = None  # until a Session's loop confirms it
@@ -178,6 +179,8 @@ class Experiment(Owner):
         """See :meth:`Owner.admits`."""
         saved = records.decode(small["experiment"]) if "experiment" in small else []
         if self._is_open:  # a rollback in place
+            if saved and self._is_spare:
+                self._take_records(saved)
             if saved and self.follows_another and saved[-1].number != self.record.number:
                 raise StateError(f"the state to restore is of {saved[-1].name}: launch again")
             self._follow_size(small, saved)
@@ -198,6 +201,20 @@ class Experiment(Owner):
         self._check(own, small["step"] - own.offset, read)
         self.new_values.remember(self.choice.applied if self.choice else ())
         return True
+
+    def _take_records(self, saved: list[Record]) -> None:
+        """A spare has run its set-up without any state, and becomes a rank of the present run."""
+        own, run = saved[-1], self._run
+        # No rank of this launch has trained that run yet, so it may not be the chosen one.
+        if not self._situation(own).restart and (link := launcher()) is not None:
+            link.restart("the launch has no snapshot of its own yet")
+        self._is_spare = False
+        self.record = replace(own, ended=False)
+        self.earlier = saved[:-1] if self.environment.rank == 0 else []
+        self.history.token = own.token
+        run.step_offset = own.offset
+        if run.total_steps is not None:
+            run.total_steps += own.offset
 
     def _follow_size(self, small: Mapping[str, Any], saved: list[Record]) -> None:
         if self.environment.config.fleet.coordinator:  # the steps are those of all replica groups
@@ -232,7 +249,7 @@ class Experiment(Owner):
 
     def _start_first_run(self) -> None:
         context = self.environment.context
-        is_rank = context is None or not (context.formation.standby or context.formation.restarts)
+        is_rank = not (self._is_spare or self.environment.restart_count)
         if self.environment.config.launch.run.isdigit() and is_rank:
             self.refuse(messages.no_such_run(self.environment, []))
         if self.environment.config.launch.run == "continue" and not (
@@ -278,8 +295,13 @@ class Experiment(Owner):
             self.earlier = self._saved
             offset = history.step - (run.step - own.offset if own else 0)
             run.follow_trainer(history.step)
+            pinned = [one.checkpoint for one in self._saved if one.number == choice.number]
             self.record = replace(
-                self.record, number=choice.number, offset=offset, first_step=history.step
+                self.record,
+                number=choice.number,
+                offset=offset,
+                first_step=history.step,
+                checkpoint=pinned[-1] if own and pinned else None,  # until it has a newer one
             )
         if self.environment.rank:
             self.earlier = []
@@ -308,7 +330,8 @@ class Experiment(Owner):
     def _continued(self, own: Record) -> Record:
         """``own`` updated for this launch.  The weights stay those that training began with."""
         facts = self.comparison.facts(own.number)
-        if self.is_finished and facts.other_result:  # nothing is trained with this launch's values
+        # Nothing is trained with this launch's values.
+        if self.is_finished and (facts.other_result or facts.changes.limit is Limit.ZERO):
             return own
         accepted, weights = own.accepted, self.comparison.weights
         if weights and own.identity.weights != facts.now.weights:

@@ -2,7 +2,9 @@
 
 import json
 import re
+import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -11,13 +13,13 @@ from contextlib import ExitStack
 import pytest
 from framework_runs import FRAMEWORKS, JOBS, libraries_for, start_python
 from launch_checks import ANY_CHECKS
-from launching import FTRAIN, Launch, launched
+from launching import FTRAIN, Launch, launched, wait_for
 from s3_server import free_port
 from tracker_readers import wandb_runs
 
 from ftrain.launch.reporting.status import read_status
 
-KEPT = "this launch keeps the saved weights, optimizer state, random state and data position"
+KEPT = "with its weights, random state and data position, although"
 
 
 @pytest.mark.slow
@@ -35,7 +37,7 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
     assert outcomes["after all"]["steps"] == [9, 10, 11, 12]  # the remedy works after the warning
     elsewhere = outcomes["elsewhere"]  # another host, day and working directory
     assert (elsewhere["digest"], elsewhere["steps"]) == (plain["nothing"], [])
-    assert outcomes["rate again"]["digest"] == plain["rate"]  # it had ended with the saved rate
+    assert outcomes["rate again"]["digest"] == plain["rate"]  # with launch.run=new, as it was told
     first = outcomes["first again"]  # it was stopped, and then another experiment has trained
     assert (first["digest"], first["steps"][0]) == (plain["nothing"], 9)
     assert outcomes["alpha, unchecked"]["steps"][0] == 9
@@ -47,11 +49,11 @@ def check_finished(runs, plain):
     edits = "rate", "clipping", "alpha", "batch", "batch, accumulated", "fewer epochs"
     for name in ("base", "data", "seed", "output", "rate, epochs", *edits):  # as from scratch
         assert (runs[name]["digest"], runs[name]["steps"][0]) == (plain[name], 1), name
-        assert "starts from its beginning" in runs[name]["shown"]
+        assert "starts a new run at step 0" in runs[name]["shown"]
         assert "resumes" not in runs[name]["shown"]
     for name in ("nothing", "random base", "base, unchecked", "logging"):
         assert (runs[name]["digest"], runs[name]["steps"]) == (plain["nothing"], []), name
-    assert "differs" not in runs["nothing"]["shown"]
+    assert "although" not in runs["nothing"]["shown"]
     assert "transformer.wte.weight" in runs["random base"]["shown"]
     assert "adapter.lora_alpha is 64, and was 8" in runs["alpha"]["shown"]
     assert (runs["epochs"]["digest"], runs["epochs"]["steps"][0]) == (plain["epochs"], 17)
@@ -62,32 +64,37 @@ def check_unfinished(runs, plain, earlier_samples):
     assert "the frozen weights model/base_model.model.transformer.wte.weight" in refused["refused"]
     assert "launch.disabled_features=[fingerprints]" in refused["refused"]
     assert not refused["steps"]
-    assert "adapter.lora_alpha is 64, and was 8. The saved weights" in runs.pop("alpha")["refused"]
+    assert "adapter.lora_alpha is 64, and was 8" in runs.pop("alpha")["refused"]
+    for name, text in {
+        "rate": "learning_rate is 0.001, and was 0.01. This launch is refused",
+        "rate, epochs": "continuing would ignore a new value",
+        "seed": "the seed is 1, and was 0",
+    }.items():
+        assert text in runs.pop(name)["refused"], name
     other = runs.pop("output, rate")
     assert (other["digest"], other["steps"][0]) == (plain["rate"], 1)
     ended = "batch", "fewer epochs"
     assert all(one["steps"][:1] == [9] for name, one in runs.items() if name not in ended)
-    for name in ("nothing", "random base", "base, unchecked", "rate", "output"):
+    for name in ("nothing", "random base", "base, unchecked", "output"):
         assert runs[name]["digest"] == plain["nothing"], name
     assert runs["epochs"]["digest"] == plain["epochs"]
     named = {
         "random base": "frozen weights replace other ones that the script has set up: model/",
         "data": "the dataset has changed",
-        "rate": "with learning rate 0.01: set checkpoint.override_hyperparameters=true",
-        "seed": f"{KEPT}, although it differs from the saved run: the seed is 1, and was 0",
-        "clipping": f"{KEPT}, although it differs from the saved run: max_grad_norm is 0.01",
-        "output": f"{KEPT}, although it differs from the saved run: the output folder is",
+        "clipping": f"{KEPT} max_grad_norm is 0.01",
+        "output": f"{KEPT} the output folder is b, and was a",
         "batch": "end at epoch 1.00 of 2, without the other samples: keep ranks × batch size × "
         "accumulation at 4, or set max_steps=12",
         "smaller batch": "will end at step 24, before the end of its schedule at step 32",
     }
     for name, text in named.items():
         assert text in runs[name]["shown"], name
-    assert (runs["rate"]["rate"], runs["rate, overridden"]["rate"]) == (0.01, 0.001)
+    assert runs["rate, overridden"]["rate"] == 0.001
     for name in ("nothing", "batch, accumulated", "batch, max_steps"):
         assert Counter(earlier_samples + runs[name]["samples"]) == dict.fromkeys(range(32), 2)
         assert "warning" not in runs[name]["shown"], name
-    assert not any(KEPT in runs[name]["shown"] for name in ("nothing", "logging", "epochs"))
+    assert not any(KEPT in runs[name]["shown"] for name in ("nothing", "logging"))
+    assert f"{KEPT} the limit is 3, and was 2. To start from step 0" in runs["epochs"]["shown"]
 
 
 def plain_folds(folder, *arguments):
@@ -142,13 +149,12 @@ def test_folds_end_as_without_ftrain(tmp_path, warm_imports, framework, skips, l
     trained = Counter(one for one in (tmp_path / "steps").read_text().split() if "end" not in one)
     assert len(trained) == 24
     assert {step for step, count in trained.items() if count > 1} <= {"1:4", "1:5", "1:6"}
-    assert ("has finished before" in second.shown) == (skips == "again")
+    assert ("training has already ended" in second.shown) == (skips == "again")
     saved = status.past.durable_step
-    where = f"step {saved - 16} (step {saved} of the run)"
-    assert f"resumes at {where} from the checkpoint" in second.shown
-    summary = r"summary: {} steps? in .*, up to step {} of the last trainer \(step {} of the run\);"
-    assert re.search(summary.format(saved, saved - 16, saved), first.shown)
-    assert re.search(summary.format(24 - saved, 8, 24), second.shown)
+    assert f"resumes at step {saved - 16} from the checkpoint" in second.shown
+    summary = r"summary: {} steps? in .*, up to step {}"
+    assert re.search(summary.format(saved, f"{saved - 16} of the last trainer;"), first.shown)
+    assert re.search(summary.format(24 - saved, "8;"), second.shown)
     assert "; 8 steps completed by trainer 3;" in ftrain("status", first.run_dir)
     assert "Check: exact" in second.shown
     found = [(one.first_step, one.checkpoint_step, one.finished) for one in status.trainers]
@@ -157,7 +163,7 @@ def test_folds_end_as_without_ftrain(tmp_path, warm_imports, framework, skips, l
     for fold in range(3):
         assert f"step 8 of trainer {fold + 1} (Trainer, fold={fold}, output " in listed
     for command in ("status", "report"):
-        assert "finished, steps 8 to 16 of the run" in ftrain(command, first.run_dir)
+        assert "finished, steps 0 to 8 (stored as 8 to 16)" in ftrain(command, first.run_dir)
 
 
 STAGES = """
@@ -249,7 +255,7 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
     again = stages("a", "8")
     assert ("step first" in again, "step second" in again) == (False, False)
     assert weights(again) == weights(longer)
-    assert "already complete at step 6 of the trainer, so no step was trained" in again
+    assert "already complete at step 6, so no step was trained" in again
     assert "resumes" not in again
 
 
@@ -286,7 +292,7 @@ def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
         assert files_in(first) == before
 
         anew = launch("b", 0.01, 1)
-        assert anew.count("the script starts again") == 1
+        assert anew.count("running the script again") == 1
         assert "hparams.lr is 0.01, and was 0.1" in anew
         assert "restarting" not in anew
         assert "resume" not in anew
@@ -295,10 +301,102 @@ def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
         finished = files_in(second)
 
         resumed = launch("a", 0.1, 1)
-    assert "trainer 1 (Trainer, output outputs/" in resumed.partition(" continues from ")[0]
+    assert "from the checkpoint of run 1 (output outputs/" in resumed
     assert files_in(second) == finished
     assert set(tmp_path.glob("outputs/*/*")) == {first, second}
     assert [(one / "result.txt").read_text()[0] for one in (first, second)] == ["a", "b"]
     assert "+lr=0.01" in (second / ".hydra" / "overrides.yaml").read_text()
     steps = [[row["step"] for row in rows] for rows in wandb_runs(tmp_path).values()]
     assert steps == [list(range(1, 9))] * 2
+
+
+SESSION = """
+import argparse, os, pathlib, time, torch, ftrain
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--output_dir")
+parser.add_argument("--lr", type=float, default=0.1)
+parser.add_argument("--steps", type=int, default=12)
+args = parser.parse_args()
+
+def build():
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), args.lr)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: 1 - n / args.steps)
+    return model, optimizer, scheduler
+
+def train_step(step, model, optimizer, scheduler):
+    (model(torch.arange(4.0).cos() * step) - 1).square().sum().mul(0.01).backward()
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
+
+def wait_for_stop(session):
+    pathlib.Path("waiting").touch()
+    while not session.stopping:
+        time.sleep(0.01)
+
+torch.distributed.init_process_group("gloo")
+net, optimizer, scheduler = build()
+model = torch.nn.parallel.DistributedDataParallel(net)
+session = ftrain.Session(
+    model=model, optimizer=optimizer, scheduler=scheduler, total_steps=args.steps
+)
+for step, _ in session.steps():
+    print("trains", step, flush=True)
+    train_step(step, model, optimizer, scheduler)
+    if step == 4 and os.path.exists("stop"):
+        wait_for_stop(session)
+plain = build()
+for step in range(args.steps):
+    train_step(step, *plain)
+assert torch.equal(net.weight, plain[0].weight)
+"""
+
+
+@pytest.mark.end_to_end
+def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path):
+    def launch(*tokens, arguments, **options):
+        options = {"arguments": arguments.split(), "checks": ANY_CHECKS} | options
+        return Launch(tmp_path, "--nproc-per-node=2", *tokens, **options)
+
+    def run_printed(command):
+        with Launch(tmp_path, *shlex.split(command)[2:], **as_typed) as found:
+            assert found.wait() == 0
+        return found.shown
+
+    as_typed = {"script": None, "run_dir": None, "settings": (), "checks": ANY_CHECKS}
+    (tmp_path / "train.py").write_text(SESSION)
+    (tmp_path / "stop").touch()
+    with launch(arguments="--output_dir long") as first:
+        wait_for((tmp_path / "waiting").exists, 120)
+        first.popen.send_signal(signal.SIGINT)
+        assert first.wait() == 75
+    (tmp_path / "stop").unlink()
+    stopped_at = int(re.search(r"with step (\d+) saved", first.shown)[1])
+
+    with launch(arguments="--output_dir long --lr 0.5") as refused:
+        assert refused.wait() == 2
+    assert "optimizer.lr is 0.5, and was 0.1" in refused.shown
+    assert "trains" not in refused.shown
+    commands = re.findall(r"`(ftrain launch .*?)`", refused.shown.splitlines()[-1])
+    assert [one.split()[2] for one in commands] == ["--continue", "--new"]
+
+    # A drill counts the new run's steps, although the script has first got the other run's state.
+    drill = "faults=kill_rank", "faults.at_step=4", "notify.command=tee -a notified"
+    with launch(*drill, arguments="--output_dir short --steps 8") as short:
+        assert short.wait() == 0
+    kept = f"Run 1 (output long) is kept, unfinished at step {stopped_at}"
+    assert short.shown.index(kept) < short.shown.index("trains 0")
+    assert kept in short.messages[-1]
+    assert re.search(r"step [45]: rank \d .*SIGKILL", short.shown)
+    assert "summary: 8 steps in" in short.shown
+    assert max(map(int, re.findall(r"\bstep (\d+)", short.shown))) == 8
+    sent = (tmp_path / "notified").read_text()
+    assert sent.count('"left_behind"') == 1
+
+    resumed = run_printed(re.search(r"`(ftrain launch .*?)`", short.messages[-1])[1])
+    assert f"resumes at step {stopped_at} from the checkpoint of run 1" in resumed
+    assert re.findall(r"rank0\] trains (\d+)", resumed) == list(map(str, range(stopped_at, 12)))
+    assert "trains 0" in run_printed(commands[1])

@@ -140,7 +140,7 @@ with (
     patch("time.time", lambda t=time.time: t() + 1e5),
 ):
     outcomes["elsewhere"] = run(Path("finished/elsewhere"), run_dir="../run")
-outcomes["rate again"] = run(Path("unfinished, rate"), **CHANGES["rate"])
+outcomes["rate again"] = run(Path("unfinished, rate"), **CHANGES["rate"], config=["launch.run=new"])
 outcomes["first again"] = run(Path("unfinished, output, rate"))
 unchecked = CHANGES["base, unchecked"]["config"]
 outcomes["alpha, unchecked"] = run(Path("unfinished, alpha"), alpha=64, config=unchecked)

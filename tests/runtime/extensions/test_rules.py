@@ -1,0 +1,328 @@
+"""Single launches against saved records, as the rules see them.  No Session is created."""
+
+import time
+from argparse import Namespace
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from ftrain.comms.environment import RankEnvironment, TypedCommand
+from ftrain.runtime.extensions.experiment import messages
+from ftrain.runtime.extensions.experiment.changes import changes_of, is_generated_seed
+from ftrain.runtime.extensions.experiment.facts import (
+    Facts,
+    Folder,
+    Origin,
+    OtherWeights,
+    Situation,
+)
+from ftrain.runtime.extensions.experiment.new_runs import (
+    RunEnd,
+    open_token,
+    stopped_by_hand,
+    write_end,
+)
+from ftrain.runtime.extensions.experiment.place import add_outputs, folder_change
+from ftrain.runtime.extensions.experiment.program import TrainerCall
+from ftrain.runtime.extensions.experiment.records import Identity, Record, write_trainers
+from ftrain.runtime.extensions.experiment.rules import OTHER, OWN, REFUSED, RULES, decide, nearest
+
+SETTINGS = {
+    "learning_rate": "0.1",
+    "optimizer.lr": "0.1",
+    "max_grad_norm": "1",
+    "trainer.loss": "MSELoss",
+    "scheduler.T_max": "10",
+    "scheduler.gamma": "0.5",
+    "adapter.lora_alpha": "8",
+    "the code of Net.forward": "#1",
+    "the class ReLU": "ReLU",
+}
+SAVED = Identity(
+    trainer="Trainer",
+    output="/work/out-4101",
+    output_from_run="../out-4101",
+    directory="/work",
+    limits=[10.0],
+    seed="0",
+    configuration=SETTINGS,
+    libraries={"transformers": "5.1"},
+    data={"samples": 8, "digest": "a"},
+    content="a",
+    world_size=2,
+)
+LOADED, UNKNOWN, RANDOM = (
+    OtherWeights(("w",), origin) for origin in (Origin.LOADED, Origin.UNKNOWN, Origin.RANDOM)
+)
+
+
+def folder(name):
+    return {"output": f"/work/{name}", "output_from_run": f"../{name}"}
+
+
+def setting(**values):
+    return {"set": {name.replace("__", "."): one for name, one in values.items()}}
+
+
+def facts_of(edits, *, saved=SAVED, number=1, ended=False, record=(), **situation):
+    """``edits``: fields of the Identity, ``set`` for its settings, and some of the Changes."""
+    fields, settings = {}, dict(SETTINGS)
+    for edit in edits:
+        settings |= edit.get("set", {})
+        fields |= {name: value for name, value in edit.items() if name != "set"}
+    others = {kind: fields.pop(kind) for kind in ("frozen", "trainable", "gone") if kind in fields}
+    configuration = {name: text for name, text in settings.items() if text is not None}
+    now = msgspec.structs.replace(SAVED, configuration=configuration, **fields)
+    stored = Record(identity=saved, number=number, ended=ended, **dict(record))
+    known = Situation(**{"job_ids": ("4102",), "script_ended": ended} | situation)
+    changes = changes_of(stored, now, known, is_restored=lambda name: "scheduler" in name)
+    return Facts(stored, now, replace(changes, **others), known)
+
+
+def verdict(facts):
+    return OTHER if nearest([facts]) is None else decide(facts).verdict
+
+
+RATE = setting(learning_rate="0.2", optimizer__lr="0.2")
+CLIPPING = setting(max_grad_norm="2")
+CODE = {"set": {"the code of Net.forward": "#2"}}
+LOSS = setting(trainer__loss="L1Loss")
+LAYER = {"set": {"the class ReLU": None, "the class GELU": "GELU"}}
+ALPHA = setting(adapter__lora_alpha="16")
+UPGRADE = {"libraries": {"transformers": "5.2"}, **setting(new_field="False")}
+HIGHER = {"limits": [20.0], **setting(scheduler__T_max="20")}
+LOWER = {"limits": [5.0], **setting(scheduler__T_max="5")}
+DATA = {"data": {"samples": 8, "digest": "b"}, "content": "b"}
+ROW = {"content": "b"}
+ELSEWHERE, NEW_JOB = folder("other"), folder("out-4102")
+DATED = {"repeats_time": True}
+RESTART = {"restart": True}
+
+CASES = [
+    ([], {}, OWN, OWN),
+    # A launch trains with the user's values, or not at all.
+    ([RATE], {}, REFUSED, OTHER),
+    ([RATE], {"overrides": True}, OWN, OTHER),
+    ([RATE], {"joining": True}, OWN, OWN),
+    ([RATE], RESTART, OWN, OTHER),  # a file was edited while the job ran
+    ([RATE, {"world_size": 4}], {}, OWN, OWN),
+    ([RATE, HIGHER], {}, REFUSED, OTHER),
+    ([RATE, HIGHER], {"overrides": True}, OWN, OWN),
+    ([HIGHER, setting(scheduler__gamma="0.9")], {}, REFUSED, OTHER),
+    ([{"seed": "1"}], {}, REFUSED, OTHER),
+    ([{"seed": "1798916400", "trainable": UNKNOWN}], {}, OWN, OTHER),
+    ([{"seed": "1798916400", "trainable": UNKNOWN}, NEW_JOB], {}, OWN, OTHER),
+    ([{"seed": "1", "trainable": UNKNOWN}], RESTART, OWN, OWN),
+    ([LOWER], {"steps_left": 2}, OWN, OTHER),
+    ([LOWER], {"steps_left": -2}, REFUSED, OTHER),
+    ([{"limits": [0.0]}], {"steps_left": -2}, OWN, OWN),  # it only exports
+    ([ALPHA], {}, REFUSED, OTHER),
+    ([{"frozen": LOADED}], {}, REFUSED, OTHER),
+    ([{"frozen": LOADED}], RESTART, REFUSED, OTHER),
+    ([{"frozen": LOADED}, HIGHER], {}, REFUSED, REFUSED),
+    # Another folder.
+    ([ELSEWHERE], {}, OWN, OTHER),
+    ([ELSEWHERE, CLIPPING], {}, OTHER, OTHER),
+    ([ELSEWHERE, HIGHER], {}, OTHER, OTHER),
+    ([ELSEWHERE, LOWER], {}, OTHER, OTHER),
+    ([ELSEWHERE, LOWER, {"world_size": 4}], {}, OWN, OTHER),  # the limit follows the ranks
+    ([ELSEWHERE, LOWER, {"world_size": 1}], {}, OTHER, OTHER),
+    ([ELSEWHERE, ROW], {}, OTHER, OTHER),
+    ([ELSEWHERE, RATE, HIGHER], {"overrides": True}, OWN, OWN),  # a branch
+    ([ELSEWHERE, {"frozen": UNKNOWN}], {}, REFUSED, OTHER),
+    ([ELSEWHERE, setting(added="1")], {"same_command": False}, OTHER, OTHER),
+    ([ELSEWHERE, DATA], RESTART, REFUSED, OTHER),
+    ([NEW_JOB, HIGHER], {}, OWN, OWN),
+    ([NEW_JOB, LOWER], {}, OTHER, OTHER),
+    ([NEW_JOB, CLIPPING], {}, OTHER, OTHER),
+    ([NEW_JOB], {"script_ended": False}, OWN, OWN),  # a requeued program's earlier stage
+    ([CLIPPING], DATED, OWN, OTHER),
+    ([HIGHER], DATED, OWN, OWN),
+    ([LOWER], DATED, REFUSED, OTHER),
+    ([LOSS], DATED, REFUSED, OTHER),
+    ([LAYER], DATED, REFUSED, OTHER),
+    ([{"trainer": "SFTTrainer"}], DATED, REFUSED, OTHER),
+    # Drift.
+    ([NEW_JOB, CODE, UPGRADE], {}, OWN, OTHER),
+    ([NEW_JOB, UPGRADE, CLIPPING], {"same_command": True}, OWN, OTHER),  # a new default
+    ([NEW_JOB, UPGRADE, RATE], {"same_command": True}, OTHER, OTHER),
+    ([ELSEWHERE, CODE], {"same_command": False}, OWN, OTHER),
+    ([LAYER, UPGRADE], DATED, OWN, OTHER),
+    ([UPGRADE, HIGHER], {}, OWN, OWN),
+    # The same folder.
+    ([CLIPPING], {}, OWN, OTHER),
+    ([LOSS], {}, OWN, OTHER),
+    ([ROW], {}, OWN, OTHER),
+    ([DATA, HIGHER], {}, OWN, OWN),
+    ([CLIPPING, HIGHER], {}, OWN, OTHER),
+    ([{"frozen": UNKNOWN}], {}, OWN, OTHER),
+    ([{"frozen": UNKNOWN}], {"seeded": False}, OWN, OWN),
+    ([{"frozen": RANDOM}], {}, OWN, OWN),
+    ([{"trainable": UNKNOWN}], {"retrained": True}, OTHER, OTHER),
+    ([HIGHER, {"gone": "its output is gone"}], {}, OTHER, OTHER),
+    # The flags.
+    ([], {"run": "new"}, OTHER, OTHER),
+    ([NEW_JOB, CODE], {"run": "new", "is_begun": True}, OWN, OTHER),
+    ([CLIPPING], {"run": "new", "is_begun": True}, OTHER, OTHER),
+    ([], {"run": "new", **RESTART}, OWN, OWN),
+    ([ELSEWHERE, RATE, LOWER, DATA], {"run": "continue"}, OWN, OWN),
+    ([ALPHA], {"run": "continue"}, REFUSED, REFUSED),
+    ([ELSEWHERE, CLIPPING], {"run": "1"}, REFUSED, REFUSED),
+    ([ELSEWHERE, CLIPPING], {"run": "1", "overrides": True}, OWN, OWN),
+]
+
+
+@pytest.mark.parametrize(("edits", "situation", "unfinished", "finished"), CASES)
+def test_verdicts(edits, situation, unfinished, finished):
+    found = [verdict(facts_of(edits, ended=ended, **situation)) for ended in (False, True)]
+    assert found == [unfinished, finished]
+
+
+def test_the_cases_take_every_cell_of_the_table():
+    taken = set()
+    for edits, situation, *_ in CASES:
+        for facts in (facts_of(edits, ended=ended, **situation) for ended in (False, True)):
+            taken.add((next(one for one in RULES if one.verdict(facts)), facts.finished))
+    cells = {(one, False) for one in RULES if one.unfinished}
+    cells |= {(one, True) for one in RULES if one.finished}
+    assert not {(rule.launch, finished) for rule, finished in cells - taken}
+
+
+FOLD = msgspec.structs.replace(SAVED, loop={"i": "1", "fold": "1"}, position=1)
+SAME_FOLD = {"loop": FOLD.loop, "position": 1}
+
+
+@pytest.mark.parametrize(
+    ("edits", "situation", "unfinished", "finished"),
+    [
+        ([{"loop": FOLD.loop}], RESTART, OWN, OWN),  # the program has skipped a trainer
+        ([SAME_FOLD, {"loop": {"i": "2", "fold": "2"}}], RESTART, OTHER, OTHER),
+        ([SAME_FOLD, {"loop": {"i": "0", "fold": "1"}}], RESTART, OWN, OTHER),
+        ([SAME_FOLD, {"loop": {"i": "2", "fold": "2"}}], {"seeded": False}, OWN, OTHER),
+        ([SAME_FOLD, {"loop": {"i": "2", "fold": "2"}}], {"run": "continue"}, OTHER, OTHER),
+        ([SAME_FOLD, DATA], RESTART, OWN, OTHER),
+        ([DATA], {}, OTHER, OTHER),
+        ([CLIPPING], RESTART, OTHER, OTHER),
+    ],
+)
+def test_a_programs_other_trainers_keep_their_state(edits, situation, unfinished, finished):
+    found = (facts_of(edits, saved=FOLD, ended=ended, **situation) for ended in (False, True))
+    assert list(map(verdict, found)) == [unfinished, finished]
+
+
+def test_the_launch_is_compared_with_the_run_in_its_folder_that_is_most_like_it():
+    def chosen(edits, **situation):
+        saved = [facts_of(one).now for one in ([], [RATE], [ELSEWHERE], [folder("last"), CLIPPING])]
+        found = [
+            facts_of(edits, saved=one, number=n, **situation) for n, one in enumerate(saved, 1)
+        ]
+        return nearest(found).record.number
+
+    assert [chosen(one) for one in ([], [RATE], [CLIPPING], [ELSEWHERE, RATE])] == [1, 2, 2, 3]
+    assert chosen([folder("fresh"), CODE]) == 4  # the others were left behind
+    assert (chosen([], run="continue"), chosen([], run="3")) == (4, 3)
+
+
+def test_a_rate_that_an_earlier_version_has_overruled_is_no_new_value():
+    edited = facts_of([RATE]).now
+    overruled = {"in_effect": {"learning_rate": "0.1", "optimizer.lr": "0.1"}}.items()
+    for edits, expected in (([RATE], [OWN, OTHER]), ([], [OWN, OWN])):
+        found = (
+            facts_of(edits, saved=edited, ended=one, record=overruled) for one in (False, True)
+        )
+        assert list(map(verdict, found)) == expected
+
+
+def test_a_line_names_three_differences_and_a_schedule_that_has_run():
+    facts = facts_of([CODE, CLIPPING, HIGHER, UPGRADE, RATE])
+    assert str(facts.changes) == (
+        "learning_rate is 0.2, and was 0.1; max_grad_norm is 2, and was 1; the limit is 20, and "
+        "was 10; and 3 more"
+    )
+    line = messages.continues(RankEnvironment(), facts_of([HIGHER]), 10, "the checkpoint")
+    assert "The first 10 steps have followed the schedule for the old limit" in line
+    assert "launch.run=new" in line
+    constant = facts_of([{"limits": [20.0]}])
+    assert "schedule" not in messages.continues(RankEnvironment(), constant, 10, "the checkpoint")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "change"),
+    [
+        ("/runs/2026-01-31/23-59-01", "/runs/2026-02-01/00-00-09", Folder.TIME),
+        ("/runs/v0-20260131-235901", "/runs/v1-20260201-000009", Folder.TIME),
+        ("/runs/Jan31_23-59-01_host", "/runs/Feb01_00-00-09_host", Folder.TIME),
+        ("/runs/1769903941.25", "/runs/1769903949.5", Folder.TIME),
+        ("/runs/20260131/fold1", "/runs/20260131/fold2", Folder.OTHER),
+        ("/runs/20260131_235901_1", "/runs/20260131_235901_2", Folder.OTHER),
+        ("/runs/p0.1727803635215", "/runs/p0.1727803635216", Folder.OTHER),
+        ("/runs/seed2025", "/runs/seed2026", Folder.OTHER),
+        ("/runs/2026-01-31/job99", "/runs/2026-02-01/job4102", Folder.JOB),
+        ("/runs/99/a", "/runs/4102/b", Folder.OTHER),
+        ("/moved/away/out", "/tmp/out", Folder.SAME),
+        ("/tmp/out", "/runs/out", Folder.OTHER),
+    ],
+)
+def test_output_folders(before, after, change):
+    saved, now = (Identity(trainer="T", output=one, output_from_run=one) for one in (before, after))
+    assert folder_change(saved, now, ["4102"])[0] is change
+
+
+def test_a_sessions_folder_is_a_value_with_a_name_of_the_manual(tmp_path, monkeypatch):
+    def outputs(settings):
+        call = TrainerCall()
+        add_outputs(call)
+        return [Path(one).name for one in (call.output, *call.other_outputs.values()) if one]
+
+    class Lazy:
+        @property
+        def out_dir(self):
+            raise AssertionError("the script's code was run")
+
+    omegaconf = pytest.importorskip("omegaconf")
+    monkeypatch.chdir(tmp_path)
+    config = omegaconf.OmegaConf.create({"paths": {"root": "a", "output_dir": "${.root}b"}})
+    assert set(outputs(config)) == {"ab"}
+    del config  # the variables of this function count too
+    assert outputs(Namespace(out_file="model.pt", OUTDIR=Path("c"))) == ["c", "model.pt"]
+    assert outputs({"layout_dir": "a", "log_dir": "b", "out_dir": None, "lazy": Lazy()}) == []
+
+
+def test_seeds_from_the_clock_or_the_job_are_told_from_typed_ones():
+    now_s = int(time.time()) // 10**6 * 10**6 + 654321
+    situation = Situation(
+        job_ids=("4102",), arguments=("--seed", "12345678"), set_up_s=range(now_s - 9, now_s + 1)
+    )
+    generated = now_s, now_s % 10**4, now_s % 10**5, 2**31 - 9, 4102
+    assert all(is_generated_seed(str(one), situation) for one in generated)
+    assert not any(is_generated_seed(str(one), situation) for one in (0, 42, 1337, 12345678))
+
+
+def test_new_goes_on_until_the_script_has_ended_or_the_user_stops_it(tmp_path):
+    def token(*, ended, command=("a",)):
+        record = Record(identity=SAVED, ended=ended, token="t", begun_by=("a",), launch="1")
+        write_trainers(tmp_path, [record])
+        return open_token([record], command, tmp_path)
+
+    assert [token(ended=False), token(ended=True), token(ended=False, command="b")] == ["t", "", ""]
+    write_end(tmp_path, "t", RunEnd.NOT_YET)
+    assert token(ended=True) == "t"  # its evaluation has failed
+    write_end(tmp_path, "t", RunEnd.SCRIPT_ENDED)
+    assert [token(ended=False), token(ended=True)] == ["t", ""]  # the first has only paused
+    stopped_by_hand(tmp_path, "2", ["b"])
+    assert token(ended=False) == "t"
+    stopped_by_hand(tmp_path, "2", ["a"])
+    assert token(ended=False) == ""
+
+
+def test_a_printed_command_is_the_typed_one_without_secrets_and_with_one_choice():
+    from ftrain.launch.supervisor.options import parse_launch
+
+    tokens = ["--new", "--nproc-per-node", "2", "a b.py", "--hf_token", "x", "--new", "$(y)"]
+    typed = parse_launch(tokens).typed
+    assert typed.with_options("--continue") == (
+        "ftrain launch --continue --nproc-per-node 2 'a b.py' --hf_token ... --new '$(y)'"
+    )
+    assert TypedCommand().with_options("--new") == ""
