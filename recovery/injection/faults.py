@@ -418,13 +418,13 @@ def fault_offset(page: TelemetryPage) -> int:
     """The stored step that ``at_step`` counts from: step 0 of the first run that the launch trains.
 
     The count goes on across a program's trainers.  It has not begun while finished ones are
-    restored.
+    restored, or while a Session may yet leave the run that it has restored.
     """
     if page[Word.COUNTED_STEP]:
         return 0
     if page[Word.FAULT_OFFSET]:
         return page[Word.FAULT_OFFSET] - 1
-    return page[Word.STEP] if page[Word.COMPLETE] else page[Word.STEP_OFFSET]
+    return page[Word.STEP]
 
 
 def fix_fault_offset(page: TelemetryPage) -> None:

@@ -24,6 +24,11 @@ class Owner:
     skips_loop = False  # the script closes its Session without having entered a loop
     epochs: float | None = None  # the number that the script has passed to Session.epochs()
 
+    @property
+    def is_preliminary(self) -> bool:
+        """Whether the script's loop may yet show that the restored state is not its own."""
+        return False
+
     def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
         """Whether to restore this state; the same on all ranks.  Raises StateError to refuse it."""
         return True

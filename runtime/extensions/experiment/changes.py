@@ -17,6 +17,7 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.differences import (
     CLASS,
+    DIGEST,
     SEED,
     Circumstances,
     Difference,
@@ -43,6 +44,7 @@ _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
 _PERIODS = re.compile("steps|epochs|eval|delay|time|interval|every")
 _SEEDS = (SEED, "Session.seed")  # the saved random state and data position replace these
+_DATA = ("trainer.train_dataset", "data.dataset")  # a list of samples is compared as data
 _TYPED_SEEDS = range(10**6)
 _CLOCK_MODULI = (10**4, 2**16, 10**5, 10**6)  # as in int(time.time()) % 10000
 _CLOCK_SEED_MIN = 100
@@ -79,6 +81,7 @@ def identify(
     identity = Identity(
         **fields,
         settings=settings_of(_live_groups(run)) | _hyperparameters(call.settings),
+        total_steps=_total_steps(run, call),
         libraries=guarded(FINGERPRINTS)(libraries_of)(run, call) or {},
         data=_data(training_data(run, call)) or {},
         topology=run.training.topology(),
@@ -87,7 +90,7 @@ def identify(
     return identity, weights
 
 
-def record_of_release(small: Mapping[str, Any], now: Identity, total_steps: int | None) -> Record:
+def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
     """A record for state that a version before 0.4.0 has saved, which has only a few settings."""
     state = small["state"]
     recorded = state.get("hyperparameters")
@@ -96,10 +99,18 @@ def record_of_release(small: Mapping[str, Any], now: Identity, total_steps: int 
     known = [g for one in groups for g in one if recorded or "initial_lr" in g]
     settings = settings_of(known if recorded else [{"lr": g["initial_lr"]} for g in known])
     identity = replace(now, settings=settings, world_size=small["world"][1])
-    if total_steps and total_steps < small["step"]:  # so its limit was at least that step
-        limits = [small["step"] if one == total_steps else one for one in now.limits]
-        identity = replace(identity, limits=limits)
-    return Record(identity=identity, ended=small["step"] == total_steps)
+    step = small["step"]
+    if 0 < now.total_steps < step:  # so its limit was at least that step
+        limits = [step if one == now.total_steps else one for one in now.limits]
+        identity = replace(identity, limits=limits, total_steps=step)
+    return Record(identity=identity, ended=0 < step == now.total_steps)
+
+
+def _total_steps(run: RunState, call: TrainerCall) -> float:
+    if run.total_steps is not None:
+        return limit_of(run.total_steps) or 0
+    # Only a trainer whose limit is a number of epochs gives their length.
+    return call.epoch_steps * next(filter(None, call.limits or ()), 0)
 
 
 def training_data(run: RunState, call: TrainerCall) -> list[Any]:
@@ -155,7 +166,7 @@ def changes_of(
     """
     before = saved.identity
     found = _differences(saved, now, situation)
-    limits = _limits(before, now, of_loop)
+    limits = _limits(before, now, situation, of_loop)
     limit = _limit_change(limits)
     following = []
     if limits:
@@ -218,6 +229,7 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
         of_loop = before.loop.keys() & now.loop.keys()
         found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
         found = [one for one in found if one.in_both or not _is_harmless_now(one.name)]
+        found = [one for one in found if not (one.name in _DATA and DIGEST in (one.after or ""))]
     elif situation.checks:
         names = [name for name in before.settings if name in now.settings]
         old, new = (
@@ -305,9 +317,17 @@ def _swapped_class(found: Sequence[Difference]) -> str:
 _Limits = list[tuple[float | None, float | None]]
 
 
-def _limits(saved: Identity, now: Identity, of_loop: Sequence[Difference]) -> _Limits:
+def _limits(
+    saved: Identity, now: Identity, situation: Situation, of_loop: Sequence[Difference]
+) -> _Limits:
     """The limits that differ, before and now, unless they only follow the number of ranks."""
     pairs = [(old, new) for old, new in zip(saved.limits, now.limits, strict=False) if old != new]
+    if now.total_steps and any(None in pair for pair in pairs):  # as steps in place of epochs
+        trained = now.total_steps - min(0, situation.steps_left or 0)
+        # Without the saved limit in steps, only the run's own steps can show that it was higher.
+        if saved.total_steps or trained > now.total_steps:
+            old = saved.total_steps or trained
+            pairs = [(old, now.total_steps)] if old != now.total_steps else pairs
     # A loop may count its steps or epochs by itself.
     pairs = pairs or [one.numbers for one in of_loop if one.numbers and one.is_limit]
     growth = now.world_size / saved.world_size if saved.world_size else 1.0
@@ -335,7 +355,8 @@ def _limit_text(limits: _Limits) -> str:
         " or ".join(dict.fromkeys(f"{one:.12g}" for one in side if one is not None)) or "not set"
         for side in zip(*limits, strict=True)
     )
-    return f"the limit is {after}, and was {before}"
+    is_other_unit = len(limits) > 1 and all(None in pair for pair in limits)
+    return f"the limit is {after}, and was {before}" + " in another unit" * is_other_unit
 
 
 def _is_of_schedule(one: Difference, now: Identity) -> bool:

@@ -7,6 +7,7 @@ its loop begins a step or ends without one.  If that is another one, the script 
 
 from __future__ import annotations
 
+import math
 import secrets
 import sys
 import time
@@ -133,7 +134,6 @@ class Chooser:
     Args:
         call: it has no name for the script's own Session.
         step: the directory's newest, which is of the last record.
-        total_steps: this launch's limit, if it is known in steps.
         connected: all ranks hear of the choice.
     """
 
@@ -147,7 +147,6 @@ class Chooser:
         saved: list[Record],
         *,
         step: int,
-        total_steps: float | None = None,
         connected: bool = True,
     ) -> None:
         self.histories: Histories | None = None
@@ -159,7 +158,6 @@ class Chooser:
         self._now = now
         self._saved = saved
         self._step = step
-        self._total_steps = total_steps
         self._outputs = Outputs.read(directory)
         self._next_number = max((one.number for one in saved), default=0) + 1
         self._can_switch = connected and not environment.config.fleet.coordinator
@@ -204,8 +202,8 @@ class Chooser:
         if is_begun and trains is False:  # only now it shows that the run has finished
             is_begun = read_end(Path(self._directory), record.token) is RunEnd.NOT_YET
         steps_left = -1 if trains is False else None
-        if self._total_steps is not None:
-            steps_left = int(self._total_steps) - self._own_step(record)
+        if self._now.total_steps:
+            steps_left = math.ceil(self._now.total_steps) - self._own_step(record)
         digests = record.command.digests
         is_same = is_same_command(digests, command_of(environment).digests)
         return changed(

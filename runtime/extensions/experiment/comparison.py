@@ -33,6 +33,7 @@ from ftrain.runtime.state.data.content import Content, digest_content
 from ftrain.runtime.state.owner import ReadSaved
 from ftrain.runtime.state.run_state import RunState
 
+_UNCHECKED = Content("", "the settings, the code, the weights and the data")
 _NO_DATA = Content("", "the data, which ftrain is not given")
 
 
@@ -90,7 +91,7 @@ class Comparison:
                 uncompared=before.uncompared,
             )
         released = to_compare and bool(before.configuration) and not before.resolves_calls
-        self._content = self._content or self._read_content() or _NO_DATA
+        self._content = self._content or self._read_content() or _UNCHECKED
         return replace(
             now,
             configuration=self._description(in_full=True, released=released) if describes else {},

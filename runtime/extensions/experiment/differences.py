@@ -108,12 +108,13 @@ class Difference:
 
     @property
     def numbers(self) -> tuple[float, float] | None:
-        """Both values, if they are numbers, or lists of one."""
+        """Both values, if they are numbers, or lists of equal ones."""
+        items = (set((one or "").strip("[]").split(", ")) for one in (self.before, self.after))
         try:
-            before, after = (float((one or "").strip("[]")) for one in (self.before, self.after))
+            (before,), (after,) = items
+            return float(before), float(after)
         except ValueError:
             return None
-        return before, after
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

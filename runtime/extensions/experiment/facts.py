@@ -102,7 +102,12 @@ class Changes:
         decisive = {one.numbers or one.name for one in (*self.ignored, *self.meaning)}
         values = sorted(self.values, key=lambda one: (one.numbers or one.name) not in decisive)
         frozen = self.frozen and f"the frozen weights {self.frozen} are other ones"
-        trainable = self.trainable and f"the initial weights {self.trainable} are other ones"
+        is_random = self.new_seed and not self.trainable.loaded
+        trainable = (
+            self.trainable
+            and not is_random
+            and f"the initial weights {self.trainable} are other ones"
+        )
         found = (
             *(self.loop, self.trainer, self.layers, *distinct(values), self.limits),
             *(self.model, frozen, trainable, self.data, self.content, self.output, self.gone),
@@ -188,7 +193,8 @@ class Facts:
         if situation.restart and record.ended:
             return is_unlike or self.other_limit or self.loaded_weights
         is_next = changes.trainer or (changes.folder is Folder.OTHER and self.other_settings)
-        may_skip = situation.restart or (situation.same_command and not situation.script_ended)
+        is_requeued = situation.seeded and situation.same_command and not situation.script_ended
+        may_skip = situation.restart or is_requeued
         return bool((record.returned or record.ended) and saved.trainer and is_next and may_skip)
 
     @property

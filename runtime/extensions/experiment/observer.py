@@ -17,6 +17,7 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
 from ftrain.comms.protocol.phases import Phase
+from ftrain.recovery.injection.faults import fix_fault_offset
 from ftrain.runtime.base.attempts import is_later_launch
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
@@ -108,6 +109,7 @@ class ExperimentObserver(StepObserver):
         experiment = self._experiment
         if not experiment.confirm(trains=True):
             return
+        fix_fault_offset(self._page)
         if experiment.follows_another and self._generation.environment.rank == 0:
             self._pin_previous()
         self._write(experiment.record)

@@ -128,6 +128,11 @@ class Experiment(Owner):
         self._held: list[str] = []  # messages about the restore, while it is doubtful
 
     @property
+    def is_preliminary(self) -> bool:
+        """See :attr:`Owner.is_preliminary`."""
+        return bool(self.choice and self.choice.preliminary)
+
+    @property
     def only_restores(self) -> bool:
         """Whether it has finished before another trainer began, so that it leaves the run alone."""
         return self.is_finished and bool(self.choice and self.choice.path)
@@ -186,8 +191,7 @@ class Experiment(Owner):
             self._follow_size(small, saved)
             return True
         self.comparison.see_objects(small["state"].get("objects", {}))
-        now, total_steps = self.comparison.now, self._run.total_steps
-        own = saved[-1] if saved else record_of_release(small, now, total_steps)
+        own = saved[-1] if saved else record_of_release(small, self.comparison.now)
         if self.choice is None or self.choice.source is not Source.CHECKPOINT:
             if self.reads_plan:
                 known = self.history.records if self.history.step == small["step"] else []
@@ -390,13 +394,6 @@ class Experiment(Owner):
             if copy.returned and copy.number == newest.number:
                 has_ended = not copy.identity.trainer and copy.last_step == self.history.step
                 self._saved[-1] = replace(newest, returned=True, ended=has_ended)
-        total_steps: float | None = self._run.total_steps
-        if (
-            total_steps is None
-            and call.epoch_steps
-            and (epochs := next(filter(None, call.limits or ()), 0))
-        ):
-            total_steps = call.epoch_steps * epochs
         chooser = Chooser(
             self.environment,
             self.directory,
@@ -405,7 +402,6 @@ class Experiment(Owner):
             self.comparison.now,
             self._saved,
             step=self.history.step,
-            total_steps=total_steps,
             connected=connected,
         )
         chooser.histories = self.histories

@@ -182,7 +182,8 @@ def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> 
             changes.append((min(_change(*pair, ids) for pair in pairs), old, new))
     change, old, new = max(changes, key=lambda one: one[0])
     if change is Folder.OTHER:
-        old, new = (min(path, _relative(path, now), key=len) for path in (old, new))
+        old = min(old, _relative(old, saved), key=len)
+        new = min(new, _relative(new, now), key=len)
         return change, f"the output folder is {new}, and was {old}"
     what = {Folder.TIME: "time stamp", Folder.JOB: "job id"}.get(change)
     return change, f"the output folder has a new {what}" if what else ""

@@ -34,6 +34,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     output_from_run: str = ""  # relative to the run directory, in case both are moved
     other_outputs: dict[str, str] = {}  # a Session's further folders and files, by their names
     limits: list[float | None] = []  # the settings that end training
+    total_steps: float = 0  # that they come to; 0: not known
     directory: str = ""  # the working directory
     settings: dict[str, str] = {}  # the few hyperparameters that earlier releases have recorded
     configuration: dict[str, str] = {}  # a description of all that was set up

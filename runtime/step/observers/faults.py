@@ -24,7 +24,8 @@ class _FaultObserver(StepObserver):
         poll_fault(self._page, self._run.step, Phase.RESTORING)
 
     def restored(self) -> None:
-        fix_fault_offset(self._page)
+        if not self._run.training.owner.is_preliminary:
+            fix_fault_offset(self._page)
 
     def loop_started(self) -> None:
         context = self._generation.environment.context

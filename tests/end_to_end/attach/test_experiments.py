@@ -56,6 +56,7 @@ def check_finished(runs, plain):
     assert "although" not in runs["nothing"]["shown"]
     assert "transformer.wte.weight" in runs["random base"]["shown"]
     assert "adapter.lora_alpha is 64, and was 8" in runs["alpha"]["shown"]
+    assert "the limit is 12, and was 16" in runs["batch, max_steps"]["shown"]
     assert (runs["epochs"]["digest"], runs["epochs"]["steps"][0]) == (plain["epochs"], 17)
 
 

@@ -225,6 +225,18 @@ def test_the_launch_is_compared_with_the_run_in_its_folder_that_is_most_like_it(
     assert (chosen([], run="continue"), chosen([], run="3")) == (4, 3)
 
 
+@pytest.mark.parametrize("recorded", [30, 0])  # earlier versions have only the epochs
+def test_a_limit_in_steps_is_compared_with_one_in_epochs(recorded):
+    def verdicts(steps):
+        edit = {"limits": [steps, None], "total_steps": steps}
+        stopped = facts_of([edit], saved=in_epochs, steps_left=steps - 12)
+        finished = facts_of([edit], saved=in_epochs, ended=True, steps_left=steps - 30)
+        return verdict(stopped), verdict(finished)
+
+    in_epochs = msgspec.structs.replace(SAVED, limits=[None, 3.0], total_steps=recorded)
+    assert (verdicts(5), verdicts(40)) == ((REFUSED, OTHER), (OWN, OWN))
+
+
 def test_a_rate_that_an_earlier_version_has_overruled_is_no_new_value():
     edited = facts_of([RATE]).now
     overruled = {"in_effect": {"learning_rate": "0.1", "optimizer.lr": "0.1"}}.items()
@@ -274,7 +286,8 @@ def test_a_sessions_folder_is_a_value_with_a_name_of_the_manual(tmp_path, monkey
     def outputs(settings):
         call = TrainerCall()
         add_outputs(call)
-        return [Path(one).name for one in (call.output, *call.other_outputs.values()) if one]
+        paths = filter(None, (call.output, *call.other_outputs.values()))
+        return list(dict.fromkeys(Path(one).name for one in paths))
 
     class Lazy:
         @property
@@ -284,10 +297,12 @@ def test_a_sessions_folder_is_a_value_with_a_name_of_the_manual(tmp_path, monkey
     omegaconf = pytest.importorskip("omegaconf")
     monkeypatch.chdir(tmp_path)
     config = omegaconf.OmegaConf.create({"paths": {"root": "a", "output_dir": "${.root}b"}})
-    assert set(outputs(config)) == {"ab"}
+    found = outputs(config)
     del config  # the variables of this function count too
-    assert outputs(Namespace(out_file="model.pt", OUTDIR=Path("c"))) == ["c", "model.pt"]
-    assert outputs({"layout_dir": "a", "log_dir": "b", "out_dir": None, "lazy": Lazy()}) == []
+    assert found == ["ab"]
+    first = outputs(Namespace(out_file="model.pt", OUTDIR=Path("c")))
+    second = outputs({"layout_dir": "a", "log_dir": "b", "out_dir": None, "lazy": Lazy()})
+    assert (first, second) == (["c", "model.pt"], [])
 
 
 def test_seeds_from_the_clock_or_the_job_are_told_from_typed_ones():

@@ -108,7 +108,7 @@ class RestartCheckObserver(ResumeObserver):
             backend.watch_snapshots(self._snapshot_complete)
         unchecked = plan.unchecked
         if run.inherited_step >= 0:  # the plan is another trainer's, which may still report
-            unchecked = "the program has gone on to another trainer"
+            unchecked = "another run or trainer has begun"
             is_due = bool(context.formation.restarts) and not run.finished  # else nothing resumed
             is_due = is_due and not read_result(context.telemetry_fd, context.epoch)
             self._reports = self._result_due = self._reports and is_due
