@@ -365,7 +365,9 @@ class Experiment(Owner):
 
     def _choose(self, barrier: RestoreBarrier, read: ReadSaved | None) -> Source | None:
         """Get rank 0's choice of the state to restore; None if rank 0 has failed."""
-        if self.call is None and self._situation(self._saved[-1]).restart:
+        # Under torchrun the nodes may disagree on whether this is a restart, so rank 0 says.
+        is_restart = self.environment.context and self._situation(self._saved[-1]).restart
+        if self.call is None and is_restart:
             self.choice = Choice(number=self._saved[-1].number)
             return Source.NEWEST
         connected = barrier.connects(self.environment.world_size)
@@ -390,7 +392,7 @@ class Experiment(Owner):
     def _new_chooser(self, *, connected: bool) -> Chooser:
         newest, call = self._saved[-1], self._described
         # The last snapshot may have been taken before it was known to be the last.
-        for copy in () if newest.ended else records.read_trainers(self.directory)[-1:]:
+        for copy in () if newest.ended else records.read_trainers(self.directory):
             if copy.returned and copy.number == newest.number:
                 has_ended = not copy.identity.trainer and copy.last_step == self.history.step
                 self._saved[-1] = replace(newest, returned=True, ended=has_ended)
