@@ -38,6 +38,11 @@ class StepNumbers:
         self._current: int | None = None  # the offset with which the ranks train
         self._finished: tuple[int, int] | None = None  # the step and offset of a restored result
 
+    @property
+    def has_several(self) -> bool:
+        """Whether the directory has several runs or trainers."""
+        return len(self._starts) > 1
+
     def train_with(self, offset: int) -> None:
         """The ranks have opened a run or trainer that has steps left."""
         if self._current not in (None, offset):

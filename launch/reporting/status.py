@@ -58,6 +58,7 @@ from ftrain.launch.reporting.trainers import (
     step_numbers,
     step_text,
     trainer_at,
+    trainer_lines,
     trainers_of,
 )
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
@@ -502,7 +503,7 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
     state = "state unknown" if unknown else live if past is None else RunState.NOT_RUNNING
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
     lapses = map(step_numbers(status.trainers).convert, map(lapse_text, status.lapses))
-    lines = (*status.diagnosis.lines(), *lapses, *map(str, status.trainers))
+    lines = (*status.diagnosis.lines(), *lapses, *trainer_lines(status.trainers))
     lines += tuple(map(one_line, status.restart_obstacles))
     findings = "".join(f"\n{line}" for line in lines)
     if past is not None:

@@ -45,6 +45,11 @@ class TrainerStatus:
         return f"{self.name}: {'finished' if self.finished else 'unfinished'}, {steps}"
 
 
+def trainer_lines(trainers: Sequence[TrainerStatus]) -> list[str]:
+    """One line for each run or trainer, about its newest steps."""
+    return list(map(str, {one.number: one for one in trainers}.values()))
+
+
 def trainer_at(trainers: Sequence[TrainerStatus], step: int) -> TrainerStatus | None:
     """The trainer that has brought the run to ``step``."""
     return next((one for one in reversed(trainers) if one.first_step < step), None)

@@ -26,6 +26,8 @@ class LaunchStart(JobFeature):
             start = "starts from the script's own checkpoint"
         elif job.spec.config.launch.run == "continue" and formation.restore.version is None:
             start = f"--continue has found no saved run, so this one {start}"
+        elif start.startswith("found") and job.log.steps.numbers.has_several:
+            start += ", which is the newest of several runs"
         job.log.announce(Notice("info", f"ftrain: run directory {job.spec.run_dir}; {start}", {}))
         job.features[JobInterval].give_advice()
 

@@ -36,6 +36,7 @@ from ftrain.launch.reporting.export import charts, heat_map
 from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import RunHistory, goodput, time_spent
 from ftrain.launch.reporting.pauses import PART_NAMES
+from ftrain.launch.reporting.trainers import trainer_lines
 from ftrain.recovery.protocol.audit import Outcome
 
 ROWS_MAX = 500  # of each list
@@ -129,7 +130,7 @@ def _content(run: RunHistory) -> dict[str, Any]:
 def _notes(run: RunHistory, names: int, rows: int) -> Iterator[str]:
     """The program's trainers, changes of the data, and what the page leaves out."""
     for job in run.jobs:
-        yield from map(str, job.trainers)
+        yield from trainer_lines(job.trainers)
         found = job.summary.latest.account.diagnosis if job.summary.latest else None
         if found and (step := found.learning_stopped_at) is not None:
             yield f"Nothing was learned since step {step}: the loss scaler skips every update."

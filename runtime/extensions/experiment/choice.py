@@ -213,6 +213,7 @@ class Chooser:
             is_begun=is_begun,
             script_ended=self._outputs.script_ended,
             retrained=bool(history.trained - {record.number}),
+            has_output=bool(self._call.name) or record.number in self._outputs.trainers,
             steps_left=steps_left,
             trains=trains,
             repeats_time=self.histories is not None and self.histories.has_named(self._now.output),
@@ -233,7 +234,8 @@ class Chooser:
         saved, situation = facts.record, facts.situation
         resumes = self._call.expects_state and self._call.skips_checkpoint
         output = self._outputs.trainers.get(saved.number)
-        if resumes or output is None or situation.restart or not (saved.ended and situation.checks):
+        has_ended = saved.ended if self._call.name else facts.finished
+        if resumes or output is None or situation.restart or not (has_ended and situation.checks):
             return ""
         if facts.changes.loop or facts.changes.folder is Folder.OTHER or facts.changes.values:
             return ""
@@ -323,7 +325,7 @@ class Chooser:
         text = messages.continues(environment, facts, step, self._source_text(record, path))
         report = ChoiceReport("continued", record.number, self._left_behind(record))
         if finished:
-            text = messages.restored(environment, facts, step)
+            text = messages.restored(environment, facts, step, several=self._next_number > 2)
             report = ChoiceReport("restored", record.number, "", facts.changes.uncompared)
         elif not (path or environment.context or facts.changes.texts()):
             text = ""  # the backend has said where it resumes

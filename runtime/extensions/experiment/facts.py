@@ -140,6 +140,7 @@ class Situation:
     is_begun: bool = False  # by this command with --new, and neither finished nor stopped by hand
     script_ended: bool = False  # the newest launch that has trained has exited with code 0
     retrained: bool = False  # an earlier trainer has just trained, and may have made the weights
+    has_output: bool = True  # it is a trainer's, or a Session's whose loop has saved weights
     steps_left: int | None = None  # under this launch's limit; negative if it is beyond that
     trains: bool | None = None  # a Session's loop has found a step to train; None: not yet known
 
@@ -292,14 +293,14 @@ class Facts:
 
     @property
     def lacks_output(self) -> bool:
-        """Whether a finished trainer's own files are not in this launch's output folder."""
+        """Whether this launch's output folder lacks the files that a finished run has saved."""
         changes, situation = self.changes, self.situation
         # A requeued program goes on with the results of the trainers that it has finished.
         is_new_job = changes.folder is Folder.JOB and (
             situation.script_ended or not situation.seeded
         )
         is_elsewhere = changes.folder is Folder.OTHER or is_new_job
-        return bool(changes.gone) or (bool(self.now.trainer) and is_elsewhere and self.finished)
+        return bool(changes.gone) or (situation.has_output and is_elsewhere and self.finished)
 
     @property
     def is_edited_after_end(self) -> bool:

@@ -120,13 +120,15 @@ def continues(environment: RankEnvironment, facts: Facts, step: int, source: str
     return f"{text}. To start from step 0, {new_run(environment)}"
 
 
-def restored(environment: RankEnvironment, facts: Facts, step: int) -> str:
-    """The launch gets the result of a finished run."""
+def restored(
+    environment: RankEnvironment, facts: Facts, step: int, *, several: bool = False
+) -> str:
+    """The launch gets the result of a finished run, perhaps one of ``several``."""
     changes, record = _worth_naming(facts), facts.record
     text = f"already complete at step {step}, so no step is left to train"
     if environment.context is not None:  # the launch's last line says that
         text = f"training has already ended, at step {step}"
-    if record.number > 1 or record.identity.loop:
+    if several or record.identity.loop:
         text = f"{record.name}: {text}"
     text += ". This launch gets that result" + f", although {changes}" * bool(changes.texts())
     if changes.uncompared:

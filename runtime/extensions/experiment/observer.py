@@ -23,7 +23,14 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.choice import Source
 from ftrain.runtime.extensions.experiment.new_runs import RunEnd, read_end, write_end
-from ftrain.runtime.extensions.experiment.outputs import forget_output, record_output
+from ftrain.runtime.extensions.experiment.outputs import (
+    Output,
+    Outputs,
+    forget_output,
+    record_loop_output,
+    record_output,
+    weights_saved_in,
+)
 from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Record, write_trainers
@@ -134,6 +141,25 @@ class ExperimentObserver(StepObserver):
         elif experiment.call is None and self._run.ended:
             experiment.end()
             self._write(replace(experiment.record, returned=True, last_step=self._run.step))
+        if experiment.call is None and self._writes and not experiment.skips_loop:
+            self._note_saved_weights()
+
+    def _note_saved_weights(self) -> None:
+        """Note the files that a Session's loop has saved, and how its script leaves them."""
+        directory, record = self._experiment.claimed_directory(), self._experiment.record
+        folder = record.identity.output
+        if not folder or self._generation.environment.config.fleet.coordinator:
+            return
+        if self._run.step > self._first_step:
+            names = weights_saved_in(folder, record.began_s or self._began_s)
+        else:  # the script may save them again after its loop
+            known = Outputs.read(directory).trainers.get(record.number, Output(folder))
+            folder = known.folder
+            names = [] if known.missing(folder) else list(known.entries)
+        if names:
+            note = partial(record_loop_output, directory, record.number, folder, names)
+            note(script_ended=False)
+            PROGRAM.at_end(lambda: note(script_ended=PROGRAM.succeeded))
 
     def close(self) -> None:
         """Leave what the next trainer needs."""

@@ -1,13 +1,15 @@
-"""What the finished trainers have left in their output folders, as of the end of their script.
+"""What finished runs have left in their output folders, as of the end of their script.
 
 The trainer's own checkpoints decide which model it ends with, and a user deletes the folder in
-order to start afresh.  ``outputs.json`` in the checkpoint directory has the list.
+order to start afresh.  Weights that a Session's loop has saved are not written again by a launch
+that only gets the result.  ``outputs.json`` in the checkpoint directory has the list.
 """
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -22,6 +24,7 @@ _ENTRIES_MAX = 256
 _SAMPLE_BYTES = 1024
 _CLOCK_SKEW_S = 2.0
 _CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")
+_WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp", ".npz", ".pkl", ".tar")
 _NO_RESULT = re.compile(
     r"\..*|tmp.*|.*\.(tmp|lock|pid|log|out|err)|ftrain-runs|__pycache__"
     r"|runs|logs|wandb|mlruns|tensorboard|events\.out\..*"
@@ -97,6 +100,30 @@ def record_output(
         output.folder = folder
         output.update(began_s)
     outputs.script_ended |= script_ended and not outputs.training
+    outputs.training.discard(number)
+    outputs.write(directory)
+
+
+def weights_saved_in(folder: str, began_s: float) -> list[str]:
+    """The files of weights that were written since ``began_s``, up to one subfolder deep."""
+    root, found = Path(folder), []
+    # The working directory has the user's other files, and other runs' folders.
+    patterns = ("*",) if Path.cwd().is_relative_to(root) else ("*", "*/*")
+    with suppress(OSError):
+        paths = (path for pattern in patterns for path in root.glob(pattern))
+        files = (one for one in islice(paths, 16 * _ENTRIES_MAX) if one.suffix in _WEIGHTS)
+        found = [str(one.relative_to(root)) for one in files if one.stat().st_mtime > began_s]
+    return sorted(filter(str.isprintable, found))[:_ENTRIES_MAX]
+
+
+def record_loop_output(
+    directory: Path, number: int, folder: str, names: Iterable[str], *, script_ended: bool
+) -> None:
+    """Digest the files of these ``names``, which a Session's loop has saved in ``folder``."""
+    outputs = Outputs.read(directory)
+    digests = {name: _digest(os.path.join(folder, name)) for name in names}
+    outputs.trainers[number] = Output(folder, {name: one for name, one in digests.items() if one})
+    outputs.script_ended |= script_ended
     outputs.training.discard(number)
     outputs.write(directory)
 

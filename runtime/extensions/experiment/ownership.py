@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import secrets
+import time
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace as changed
@@ -322,7 +323,8 @@ class Experiment(Owner):
 
     def _begun(self) -> Record:
         """The record of a run that starts now."""
-        record = replace(self.record, identity=self.comparison.described(None, Situation()))
+        identity = self.comparison.described(None, Situation())
+        record = replace(self.record, identity=identity, began_s=time.time())
         if self.environment.config.launch.run != "new":
             return record
         history = self.history
@@ -445,9 +447,9 @@ class Experiment(Owner):
         self._say_held()
         if self._own is not None:  # for the restart check
             changes = self.comparison.facts(self._own.number).changes
-            NOTES.extend(
-                Note(Severity.CHANGED, one.name) for one in (*changes.values, *changes.drift)
-            )
+            names = [one.name for one in (*changes.values, *changes.drift)]
+            names += ["the dataset"] * bool(changes.data or changes.content)
+            NOTES.extend(Note(Severity.CHANGED, name) for name in names)
 
     def _say_held(self) -> None:
         if self.choice is not None:

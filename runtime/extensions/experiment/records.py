@@ -72,6 +72,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     in_effect: dict[str, str] = {}
     accepted: tuple[str, ...] = ()  # digests of other initial weights that it has resumed over
     command: TypedCommand = TypedCommand()  # with which it has trained last
+    began_s: float = 0.0  # Unix time; 0: not known
     run_seed: int = 0  # from which the launcher has seeded its script; 0: not known
     # If it was begun with --new: its token, and that command's digests.  See ``new_runs.py``.
     token: str = ""

@@ -84,8 +84,8 @@ RULES = (
         reason=FINISHED_OTHERWISE,
     ),
     Rule(
-        "Lacks the output of a trainer that had finished: it is deleted, replaced, or in another "
-        "folder",
+        "Lacks the output of a trainer that had finished, or the weights that a finished Session's "
+        "loop has saved: they are deleted, replaced, or in another folder",
         lambda f: f.lacks_output and not f.is_excused,
         unfinished=OTHER,
         finished=OTHER,

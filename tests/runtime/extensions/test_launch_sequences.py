@@ -487,3 +487,29 @@ def test_each_launch_has_the_plain_result_or_is_refused_or_continues_for_a_reaso
     print(counts)
     kinds = "plain", "refused", "--continue", "result", "edit", "limit", "drift", "left behind"
     assert all(counts[kind] >= 3 for kind in (*kinds, "continued later")), counts
+
+
+SAVES_IN_LOOP = SESSION.replace(
+    "    if is_last(step):",
+    "    os.makedirs(args.output_dir, exist_ok=True)\n"
+    "    torch.save(model.state_dict(), args.output_dir + '/model.pt')\n"
+    "    if is_last(step):",
+).replace("session = ", "import os\nsession = ")
+
+
+@pytest.mark.parametrize("loop", [SESSION, SAVES_IN_LOOP], ids=["after", "in the loop"])
+def test_a_result_is_restored_only_with_the_weights_that_the_loop_has_saved(
+    loop, tmp_path, monkeypatch
+):
+    def trains(plan):
+        seen = run_launch(plan, loop, 0, "auto")
+        assert seen.last_weights == plain_result(replace(plan, folder="a"))
+        if loop is SAVES_IN_LOOP:
+            saved = torch.load(f"out/{plan.folder}/model.pt", weights_only=True)
+            assert saved["weight"].flatten().tolist() == list(seen.last_weights[:3])
+        return bool(seen.steps)
+
+    monkeypatch.chdir(tmp_path)
+    first, again = Plan(), loop is SAVES_IN_LOOP
+    plans = first, first, Plan(lr=0.03), first, first, Plan(folder="b")
+    assert list(map(trains, plans)) == [True, False, True, again, False, again]
