@@ -21,6 +21,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.expendable import RoomMaker, marked_expendable
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.checkpoint.storage.retention import Retention
+from ftrain.comms.environment import TypedCommand
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
@@ -156,6 +157,7 @@ def test_a_checkpoint_becomes_expendable_when_its_upload_ends(store):
 def test_the_coordinator_marks_nothing_while_it_plans_a_restore(store):
     config = FtrainConfig(checkpoint=CheckpointConfig(keep_last=4))
     job = SimpleNamespace(config=config, run_id="run", election=None, run_dir="run")
+    job.command = TypedCommand()
     access = CheckpointAccess(job, store, BadVersions(), None, published=None, copies=None)
 
     def poll():

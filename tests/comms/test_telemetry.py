@@ -25,4 +25,5 @@ def test_a_fired_fault_can_be_read_at_every_line_of_clearing_the_page():
     page.close()
     os.close(fd)
     assert seen == {7}
-    assert left == {Word.MAGIC, *fired, *range(Word.SLOW_STEP_DELAY_NS, Word.FLIPPED_BIT + 1)}
+    faults = *range(Word.SLOW_STEP_DELAY_NS, Word.FLIPPED_BIT + 1), Word.FAULT_OFFSET
+    assert left == {Word.MAGIC, *fired, *faults}

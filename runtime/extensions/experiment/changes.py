@@ -302,6 +302,10 @@ def _is_ignored(one: Difference, situation: Situation, is_restored: Callable[[st
         return True
     if not one.in_both or (situation.overrides and _is_of_optimizer(one)):
         return False
+    if one.name.startswith("optimizer") and one.is_class:
+        # A framework's wrapper, or a fused version, has the optimizer's name with a prefix.
+        short, long = sorted((one.before or "", one.after or ""), key=len)
+        return not long.endswith(short)
     return one.name.startswith("optimizer") or is_restored(one.name)
 
 

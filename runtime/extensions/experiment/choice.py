@@ -327,8 +327,6 @@ class Chooser:
         if finished:
             text = messages.restored(environment, facts, step, several=self._next_number > 2)
             report = ChoiceReport("restored", record.number, "", facts.changes.uncompared)
-        elif not (path or environment.context or facts.changes.texts()):
-            text = ""  # the backend has said where it resumes
         if facts.situation.restart and not path:
             text = ""
         # Another folder may be another experiment's after all, so the run stays as it is.
@@ -351,9 +349,12 @@ class Chooser:
 
     def _source_text(self, record: Record, path: str) -> str:
         context = self._environment.context
-        if not path and context is not None and context.formation.restore.in_memory:
-            return "the other nodes' memory"
-        return f"the checkpoint of {record.name}" if path else "the checkpoint"
+        if path:
+            return f"the checkpoint of {record.name}"
+        if context is None:  # the backend names the file
+            return ""
+        in_memory = context.formation.restore.in_memory
+        return "the other nodes' memory" if in_memory else "the checkpoint"
 
     def _applied(self, facts: Facts) -> tuple[str, ...]:
         """The objects' values that ``--continue`` has to set.  The restore sets an optimizer's."""

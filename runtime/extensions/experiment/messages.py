@@ -108,11 +108,14 @@ def left_behind(environment: RankEnvironment, record: Record, step: int) -> str:
 
 
 def continues(environment: RankEnvironment, facts: Facts, step: int, source: str) -> str:
-    """The launch trains on from the run's own ``step``, which it has from ``source``."""
+    """The launch trains on from the run's own ``step``, which it has from ``source``.
+
+    Without a ``source``, another line has named it, and this one is empty if it adds nothing.
+    """
     changes = _worth_naming(facts)
-    text = f"resumes at step {step} from {source}"
+    text = f"resumes at step {step} from {source}" if source else "this launch continues the run"
     if not changes.texts():
-        return text
+        return text if source else ""
     values = " and this launch's values" if facts.asks_to_continue and changes.ignored else ""
     text += f", with its weights, random state and data position{values}, although {changes}"
     if changes.limit is Limit.HIGHER and changes.new_schedule:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import dis
 import os
 import re
@@ -28,6 +27,7 @@ from ftrain.runtime.extensions.experiment.records import Identity
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.values.objects import (
     attributes,
+    defines,
     is_outside_site_packages,
     is_scripts,
     module_of,
@@ -157,7 +157,7 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         return
     if issubclass(kind, dict):
         held = dict(islice(dict.items(value), _KEYS_MAX))
-    elif issubclass(kind, _RECORDS) or dataclasses.is_dataclass(kind):
+    elif issubclass(kind, _RECORDS) or defines(kind, "__dataclass_fields__"):
         held = attributes(value, _KEYS_MAX)
     else:
         held = attributes(value, _KEYS_MAX) if is_scripts(module_of(kind)) else {}

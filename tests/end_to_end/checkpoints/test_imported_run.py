@@ -37,7 +37,7 @@ def test_every_rank_of_a_launch_begins_with_what_was_imported(tmp_path: Path) ->
     with launched(tmp_path, SOURCE, "--nproc-per-node", "2") as launch:
         assert launch.wait(100) == 0, launch.shown
     assert launch.shown.count("model begins as imported from") == 1
-    assert "resumes at step 0 from the checkpoint" in launch.shown
+    assert "found the checkpoint of step 0" in launch.shown
     versions = DurableStore(tmp_path / "run/checkpoints").versions()
     assert [version.step for version in versions] == [3, 0]
     out = str(tmp_path / "out.pt")

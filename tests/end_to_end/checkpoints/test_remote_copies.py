@@ -92,7 +92,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     shutil.rmtree(again.run_dir)
     third = run_launch(tmp_path, *tokens)
     assert "already complete at step 120" in third.shown
-    assert "give another --run-dir and checkpoint.remote" in third.shown
+    assert "to train from step 0, launch with --new" in third.shown
 
     shutil.rmtree(third.run_dir)
     shutil.rmtree(undisturbed)

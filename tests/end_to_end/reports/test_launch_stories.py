@@ -132,13 +132,14 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     assert f"trained to step {steps}" in again.shown
     assert re.search(rf"summary: 5 steps? in .*, up to step {steps};", again.shown)
     assert f"run directory {again.run_dir}; {begin}" in again.shown
-    assert f"ftrain: resumes at step {saved[1]} from the checkpoint\n" in again.shown
+    assert f"ftrain: resumes at step {saved[1]} from the checkpoint, with its" in again.shown
+    assert f"although the limit is {steps}, and was" in again.shown
     assert "arguments differ" not in again.shown
     third = run_launch(tmp_path, "seed=3", arguments=("--lr=2", "--hub-token=hush"))
     assert f"ftrain: already complete at step {steps}, so no step was trained;" in third.shown
-    assert "was trained; to start a new run, give another --run-dir\n" in third.shown
+    assert "; to train from step 0, launch with --new\n" in third.shown
     assert not re.search("resumes|resumed|continues", third.shown)
-    assert "the last launch: --lr=2 (new), --hub-token=... (new). The run in" in third.shown
+    assert "the last launch: --lr=2 (new), --hub-token=... (new)\n" in third.shown
     assert "hush" not in third.shown
     assert "seed=3 seeds nothing" in third.shown
     assert "summary:" not in third.shown

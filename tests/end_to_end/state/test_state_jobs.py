@@ -76,17 +76,21 @@ def test_communication_hooks_resume_exactly(tmp_path, hook):
     assert resumed.stdout == run(tmp_path, HOOKED, hook, "plain").stdout != ""
 
 
-def test_a_changed_rate_is_reported_and_can_be_kept(tmp_path):
+def test_a_changed_rate_is_refused_and_can_be_applied(tmp_path):
     body = """
 optimizer.param_groups[0]["lr"] = float(sys.argv[1])
-for _ in make(int(sys.argv[2]), override_hyperparameters="new" in sys.argv).steps():
-    train(torch.randn(4, 8))
+try:
+    for _ in make(int(sys.argv[2]), override_hyperparameters="new" in sys.argv).steps():
+        train(torch.randn(4, 8))
+except ftrain.StateError as error:
+    print(error)
 print(optimizer.param_groups[0]["lr"])
 """
     run(tmp_path, body, "0.01", "2")
-    warned = run(tmp_path, body, "0.5", "4")
-    assert "lr from 0.01 to 0.5, but the saved values were restored" in warned.stderr
-    assert (warned.stdout, run(tmp_path, body, "0.5", "6", "new").stdout) == ("0.01\n", "0.5\n")
+    refused = run(tmp_path, body, "0.5", "4").stdout
+    assert "optimizer.lr is 0.5, and was 0.01" in refused
+    assert "continuing would ignore a new value" in refused
+    assert run(tmp_path, body, "0.5", "6", "new").stdout == "0.5\n"
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ from ftrain.runtime.extensions.experiment.records import Identity, Record
 
 JOB = SimpleNamespace(config=FtrainConfig(), run_dir="/run")
 DONE = "every rank is done"
-NEW_RUN = "no step was trained; to start a new run, give another --run-dir"
+NEW_RUN = "no step was trained; to train from step 0, launch with --new"
 
 
 def report(step, node=0, **updates):
@@ -190,4 +190,4 @@ def test_status_counts_the_trainers_own_steps():
 )
 def test_a_trainer_is_named_by_the_distinct_part_of_its_output_path(output, from_run, shown):
     identity = Identity(trainer="Trainer", output=output, output_from_run=from_run)
-    assert Record(identity=identity).name == f"trainer 1 (Trainer, output {shown})"
+    assert Record(identity=identity).name == f"run 1 (output {shown})"

@@ -51,7 +51,7 @@ train({"checkpoint": {"keep_lats": 1}})
     assert saved(tmp_path / "none/checkpoints") == []
     assert not (tmp_path / "ftrain-runs").exists()
     assert "sets detection.hang_s: no effect without `ftrain launch`" in done.stderr
-    assert done.stderr.count("to start a new run, give another directory: Session(config=") == 1
+    assert done.stderr.count("To train from step 0, add launch.run=new to config=") == 1
     assert "did you mean 'checkpoint.keep_last'" in done.stderr
 
 

@@ -5,11 +5,12 @@ import logging
 import random
 import shutil
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from ftrain.comms.protocol.messages import FailureKind, RankFailure
+from ftrain.comms.protocol.messages import FailureKind, RankFailure, StartRequest
 from ftrain.recovery.protocol.membership.records import MembershipHard, grant_new_start
 from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.runtime.extensions.experiment import records
@@ -114,14 +115,17 @@ def test_a_damaged_list_of_histories_is_that_of_one_experiment(stored):
     assert decode(stored) == Experiments()
 
 
-def test_a_new_start_is_no_failure_and_no_restart_but_only_twice():
+def test_a_new_start_is_no_failure_and_no_restart_but_only_three_times():
     asks = RankFailure(rank=0, kind=FailureKind.NEW_START, cause="another experiment", noticed_ns=0)
     crash = RankFailure(rank=1, kind=FailureKind.SIGNAL, cause="SIGKILL", noticed_ns=0)
     hard = MembershipHard(epoch=1, formations=1)
     assert grant_new_start(hard, None, Trouble((asks, crash))) == (hard, "")
     after, why = grant_new_start(hard, None, Trouble((asks,)))
     assert (why, after.restarts, after.failures_in_row) == ("another experiment", 0, 0)
-    again, _ = grant_new_start(after, None, Trouble((asks,)))
+    request = StartRequest(run=2, reason="it has --new")
+    again, _ = grant_new_start(after, None, Trouble((replace(asks, request=request),)))
+    again, _ = grant_new_start(again, None, Trouble((asks,)))
+    assert again.start_request == request  # it holds for the rest of the launch
     assert grant_new_start(again, None, Trouble((asks,))) == (again, "")
 
 

@@ -271,7 +271,7 @@ def test_a_damaged_checkpoint_of_an_earlier_trainer_names_its_remedy():
     first = folds([0, 1])
     (file,) = Path("run/checkpoints").glob("*/4/rank0.seg")
     file.write_bytes(bytes(file.stat().st_size))
-    with pytest.raises(ftrain.StateError, match=r"delete .*/4\.json to have that trainer start"):
+    with pytest.raises(ftrain.StateError, match=r"delete .*/4\.json to have that trainer"):
         folds([0, 1])
     file.parent.with_suffix(".json").unlink()
     again = folds([0, 1])

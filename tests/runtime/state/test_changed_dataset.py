@@ -92,7 +92,7 @@ def test_a_new_stage_without_data_is_refused():
 
 def test_an_unseeded_split_of_a_released_version_is_announced(tmp_path, capsys):
     def split(seed):
-        torch.manual_seed(seed)
+        torch.manual_seed(2**40 + seed)  # as from the operating system
         return DataLoader(random_split(range(40), [32, 8])[0], batch_size=4)
 
     with mock.patch.object(DatasetWatch, "state", return_value=None):  # as a release stored it

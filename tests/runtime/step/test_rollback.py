@@ -25,7 +25,7 @@ def launched(tmp_path, monkeypatch):
         optimizer = torch.optim.SGD(model.parameters())
         session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=4)
         generation = session._lifecycle.generation
-        formation = SimpleNamespace(snapshots=True, launch="", draining=False)
+        formation = SimpleNamespace(snapshots=True, launch="", draining=False, warm_up=False)
         context = SimpleNamespace(smp_socket="there", step_holds=False, formation=formation)
         generation.environment = SimpleNamespace(
             context=context, config=generation.environment.config, rank=0, local_world_size=1

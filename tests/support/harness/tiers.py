@@ -31,6 +31,7 @@ NEED_DEV_EXTRA = (
     "launch/cli/test_attach_option.py",
     "runtime/extensions/test_trackers.py",
     "runtime/integrations/*",
+    "runtime/state/test_data_content.py",
     "runtime/state/test_resized_schedules.py",
     "runtime/state/test_split_datasets.py",
 )

@@ -126,6 +126,7 @@ def _start(script, arguments, context, result, variables):
     result.found = dict(variables)
     shown = io.StringIO()
     environment = {CONTEXT_VARIABLE: encode_context(context)}
+    session.forget_session()  # of an earlier test
     set_launcher(result)
     try:
         # A rank has no test's loops around its script.
