@@ -113,9 +113,8 @@ class Generation:
             if small is not None:
                 run.load(small, owner.say)
             owner.opened()
-        except (
-            BaseException
-        ) as error:  # the script may catch it, and no agent ends the others' wait
+        # The script may catch it, and then no agent ends the others' wait.
+        except BaseException as error:
             if isinstance(error, StateError):
                 error.args = (owner.restore_failed(error),)
             barrier.release(*Point)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import glob
 import io
-import marshal
 import os
 import re
 import sys
@@ -22,6 +21,7 @@ from pathlib import PurePath
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 import xxhash
@@ -56,7 +56,7 @@ _PLACE = _words(r"\w*dirs? director(y|ies) folders? \w*paths? root files? filena
 _OF_THE_DATA = _words(
     r"^_*(base_|file_?)?(dir|directory|folder|path|file|filename|pattern|glob)$ root source src "
     r"data\w* train\w* val(id\w*)? test "
-    "images? imgs? audio videos? frames? masks? labels? ann(otation)?s? shards? corpus inputs?"
+    "im(ag)?es? imgs? audio videos? frames? masks? labels? ann(otation)?s? shards? corpus inputs?"
 )
 _SETTINGS = _words("^_*(args|config|cfg|conf|opts?|options|hparams|settings)$")
 _ADDRESS = _words("ur[li]s?")
@@ -122,7 +122,7 @@ class _Reader:
         """Add any value.  ``name`` is that of the attribute that holds it."""
         kind = type(value)
         if kind in _NUMBERS:
-            self._hash.update(marshal.dumps(value, 2))  # later formats depend on reference counts
+            self._hash.update(_encoded(value))
         elif issubclass(kind, str):
             self._string(str.__str__(value), name)
         elif id(value) in self._ancestors:
@@ -212,7 +212,7 @@ class _Reader:
         if _NUMBERS.issuperset(map(type, items)):
             step = _PIECE_BYTES // 64
             for start in range(0, len(items), step):
-                self._hash.update(marshal.dumps(list(items[start : start + step]), 2))
+                self._hash.update(_encoded(list(items[start : start + step])))
         elif self._afford(values=len(items)):
             before = self._values_left
             for number, item in enumerate(items):
@@ -622,3 +622,11 @@ def _is_url(value: Any) -> bool:
 
 def _may_be_path(text: str) -> bool:
     return bool(("." in text and _DATA_FILE.search(text[-12:])) or _ABSOLUTE.match(text))
+
+
+def _encoded(numbers: Any) -> bytes:
+    """A number, or a list of them."""
+    try:
+        return msgspec.msgpack.encode(numbers)
+    except (OverflowError, TypeError):  # a huge integer, or a complex number
+        return repr(numbers).encode()

@@ -76,7 +76,7 @@ def test_a_command_on_two_nodes_ends_as_without_kills(tmp_path, monkeypatch):
         for name in ("result0", "result1"):
             assert (tmp_path / name).read_text() == (folder / name).read_text()
         assert launch.shown.count("acme 2.1 is newer than the tested versions") == 1
-        assert launch.shown.count("trainer 2 (Mixed) starts from its beginning") == 1
+        assert launch.shown.count("trainer 2 (Mixed) starts at step 0") == 1
         assert "found no trainer" not in launch.shown
 
 

@@ -281,9 +281,7 @@ def test_a_damaged_checkpoint_of_an_earlier_trainer_names_its_remedy():
 def test_a_trainer_that_has_left_out_its_own_checkpoint_does_not_start_over():
     Trainer(build(head=1.0), 0, "out").run()
     forget_session()
-    with pytest.raises(
-        ftrain.StateError, match=r"dataset has changed.*its own checkpoint was left"
-    ):
+    with pytest.raises(ftrain.StateError, match=r"dataset has changed.*own checkpoint was left"):
         Trainer(build(head=1.0), 1, "out").run()
 
 
