@@ -6,6 +6,7 @@ from in_place_runs import (
     SURVIVORS,
     assert_undisturbed,
     from_warm_spares,
+    losses,
     plain_pytorch,
     recorded,
     results,
@@ -65,6 +66,25 @@ def test_a_warm_spare_replaces_either_node_and_writes_none_of_the_files(tmp_path
     for rank in range(4):
         assert (tmp_path / f"log{rank}.txt").read_text() == f"rank {rank} sets up\n" * 2
     assert_undisturbed(launch, 4, steps=14)
+
+
+@pytest.mark.parametrize("flags", [(), ("--new",)], ids=["another limit", "new"])
+def test_a_directorys_second_run_recovers_in_place_too(tmp_path, flags):
+    """Its steps are stored with an offset, which a spare learns only when it joins."""
+    with surviving(tmp_path, "--local-nodes=2", faults={}, steps=20) as launch:
+        assert launch.wait(280) == 0
+    for file in tmp_path.glob("rank*.jsonl"):
+        file.unlink()
+    faults = {6: {"rank": 0, "kind": "node", "warm": True}, 11: {"rank": 1, "kind": "SIGKILL"}}
+    tokens = "--local-nodes=2", "--spares=1", *flags
+    with surviving(tmp_path, *tokens, faults=faults, checks="exact", steps=14) as launch:
+        assert launch.wait(280) == 0
+        assert launch.shown.count("Recovered in place from") == len(faults)
+        assert "summary: 14 steps in" in launch.shown
+    assert from_warm_spares(launch, 2)[0][-1] == 0
+    plain = tmp_path / "plain"
+    assert results(tmp_path, 2) == plain_pytorch(plain, 2, SURVIVORS, steps=14)
+    assert losses(tmp_path, 2) == losses(plain, 2)
 
 
 def test_a_warm_rank_that_computes_something_else_gets_a_new_process(tmp_path):
