@@ -172,6 +172,7 @@ def changes_of(
     if limits:
         growth = limits[0][1] / limits[0][0] if limits[0][0] and limits[0][1] else 1.0
         following = [one for one in (*found, *of_loop) if one.follows_limit(growth)]
+        following += [one for one in of_loop if one.equals_limit(*limits[0])]
     found = [one for one in (*found, *of_loop) if one not in following]
 
     folder, output = folder_change(before, now, situation.job_ids)

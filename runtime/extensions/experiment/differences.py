@@ -91,6 +91,10 @@ class Difference:
         """Whether it is named like a number of steps or epochs."""
         return bool(self.numbers and _LIMIT.search(self.name))
 
+    def equals_limit(self, before: float | None, after: float | None) -> bool:
+        """Whether it is the limit under any name.  A batch size may be equal by chance."""
+        return self.numbers == (before, after) and not _SIZED.search(self.name)
+
     def follows_limit(self, growth: float) -> bool:
         """Whether it follows from a limit that has grown by this factor, as a schedule's length."""
         if self.changes_meaning:

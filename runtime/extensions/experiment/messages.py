@@ -104,7 +104,10 @@ def left_behind(environment: RankEnvironment, record: Record, step: int) -> str:
     typed = record.command.with_options(option) if environment.context else ""
     how = f"run `{typed}`" if typed else _adding(environment, option)
     name = record.name[0].upper() + record.name[1:]
-    return f"{name} is kept, unfinished at step {step}. To continue it with its settings, {how}"
+    state = f"unfinished at step {step}"
+    if record.returned and not record.identity.trainer:  # early stopping, or a limit on its time
+        state = f"at step {step}, where its script left the loop"
+    return f"{name} is kept, {state}. To continue it with its settings, {how}"
 
 
 def continues(environment: RankEnvironment, facts: Facts, step: int, source: str) -> str:

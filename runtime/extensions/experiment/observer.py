@@ -33,7 +33,7 @@ from ftrain.runtime.extensions.experiment.outputs import (
 )
 from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
-from ftrain.runtime.extensions.experiment.records import Record, write_trainers
+from ftrain.runtime.extensions.experiment.records import Record, read_trainers, write_trainers
 from ftrain.runtime.extensions.experiment.set_up import describe_models
 from ftrain.runtime.extensions.experiment.weights import thinned
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
@@ -103,6 +103,8 @@ class ExperimentObserver(StepObserver):
             directory, record = self._experiment.claimed_directory(), self._experiment.record
             forget_output(directory, record.number)
             write_end(directory, record.token, RunEnd.NOT_YET)
+            if self._experiment.call is None:
+                PROGRAM.at_end(partial(_record_return, directory, record.number))
 
     def loop_started(self) -> None:
         """The script is at its loop."""
@@ -304,6 +306,13 @@ class ExperimentObserver(StepObserver):
 def _leave_unconfirmed(reference: weakref.ref[Experiment]) -> None:
     if (experiment := reference()) is not None:
         experiment.leave_unconfirmed()
+
+
+def _record_return(directory: Path, number: int) -> None:
+    """A script that has succeeded has left its Session's loop itself, if only by a ``break``."""
+    records = read_trainers(directory) if PROGRAM.succeeded else []
+    if records and records[-1].number == number and not records[-1].returned:
+        write_trainers(directory, [*records[:-1], replace(records[-1], returned=True)])
 
 
 def _record_script_end(directory: Path, token: str, alone: StandaloneBackend | None) -> None:

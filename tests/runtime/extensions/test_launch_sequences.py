@@ -489,6 +489,23 @@ def test_each_launch_has_the_plain_result_or_is_refused_or_continues_for_a_reaso
     assert all(counts[kind] >= 3 for kind in (*kinds, "continued later")), counts
 
 
+def test_a_loop_may_read_its_limit_under_any_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    loop = "n = args.steps\n" + SESSION.replace("    train_step(", "    step < n and train_step(")
+    run_launch(Plan(folder="job-{job}"), loop, 0, "auto")
+    seen = run_launch(Plan(folder="job-{job}", steps=12), loop, 1, "auto")
+    assert seen.steps == list(range(8, 12))
+    assert "although the limit is 12, and was 8; the output folder" in seen.shown
+
+
+def test_a_run_that_its_script_has_left_is_not_called_unfinished(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    loop = SESSION.replace("session.close()", "    if step == 4:\n        break")
+    run_launch(Plan(), loop, 0, "auto")
+    seen = run_launch(Plan(lr=0.03, folder="b"), loop, 1, "auto")
+    assert "is kept, at step 5, where its script left the loop. To continue" in seen.shown
+
+
 SAVES_IN_LOOP = SESSION.replace(
     "    if is_last(step):",
     "    os.makedirs(args.output_dir, exist_ok=True)\n"
