@@ -760,11 +760,14 @@ class JoinAnswer:
     incarnation: int = 0  # newest of the node's agents that the coordinator knows
 
 
+CTRL_C = "Ctrl-C"
+
+
 @dataclass(frozen=True, slots=True)
 class StopRequest:
     """Somebody asks for a graceful stop with a durable version."""
 
-    cause: str  # "SIGTERM", "Ctrl-C", "ftrain stop"
+    cause: str  # "SIGTERM", CTRL_C, "ftrain stop"
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 
 from ftrain.comms.job import JobSpec
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import CTRL_C, RankFailure
 from ftrain.launch.common.earlier_run import new_run_advice
 from ftrain.launch.common.rank_logs import rank_log_directory
 from ftrain.launch.reporting.incidents import complete_at
@@ -89,7 +89,9 @@ def _advice(job: JobSpec, end: EndJob, launch: LaunchSummary, *, saved: bool, pa
         return _LOCAL_NODES_ADVICE if shares_gpus else ""
     if saved:
         told = "the next launch" in end.reason or launch.restart_obstacles
-        return "" if told else "; the same command resumes from there"
+        is_given_up = job.config.launch.run == "new" and f"({CTRL_C})" in end.reason
+        command = "the same command without --new" if is_given_up else "the same command"
+        return "" if told else f"; {command} resumes from there"
     if job.config.launch.resume_from:
         return "; the same command resumes from the script's newest checkpoint"
     return ""

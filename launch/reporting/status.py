@@ -62,6 +62,7 @@ from ftrain.launch.reporting.trainers import (
     trainers_of,
 )
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
+from ftrain.runtime.extensions.experiment.new_runs import is_stopped_by_hand
 
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
 _VERDICTS_SHOWN = 3
@@ -80,6 +81,7 @@ class PastStatus:
     recorded: bool = True  # False: another host's run directory has the steps and checkpoints
     own_checkpoints: bool = False  # the script has no Session, and only what it saves itself
     resumes_script: bool = False  # the launch had --resume-from
+    new_run_stopped: bool = False  # it was begun with --new, and stopped by hand
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,7 +427,9 @@ def _past(path: Path, exit_code: int | None, launch: LaunchSummary | None) -> Pa
         return PastStatus(
             exit_code, max(0, counted), -1, "", own_checkpoints=True, resumes_script=resumes
         )
-    return PastStatus(exit_code, step, durable_step, damage, marked_checkpoints(path, newer=True))
+    marked = marked_checkpoints(path, newer=True)
+    stopped = durable_step >= 0 and is_stopped_by_hand(versions_folder(path))
+    return PastStatus(exit_code, step, durable_step, damage, marked, new_run_stopped=stopped)
 
 
 def marked_checkpoints(path: Path, *, newer: bool = False) -> tuple[str, ...]:
@@ -489,7 +493,8 @@ def _past_text(
         )
         return f"{text}; {what}{again}"
     done = code == 0 and not past.marked
-    again = "" if done or not resumable else "; the same command resumes from there"
+    command = "the same command without --new" if past.new_run_stopped else "the same command"
+    again = "" if done or not resumable else f"; {command} resumes from there"
     return f"{text}; newest checkpoint at {step_text(trainers, past.durable_step)}{again}"
 
 

@@ -31,7 +31,14 @@ from ftrain.comms.environment import (
 from ftrain.comms.errors import AuthenticationError, FtrainError
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.job import JobSpec, launch_id
-from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, NodeGone, Notice, StopRequest
+from ftrain.comms.protocol.messages import (
+    CTRL_C,
+    JoinAnswer,
+    JoinRequest,
+    NodeGone,
+    Notice,
+    StopRequest,
+)
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.common.console import Console
@@ -368,7 +375,7 @@ class JobSupervisor:
         if number == signal.SIGTERM and self._job.config.launch.drain and self._joins:
             self._drain()
             return
-        cause = "Ctrl-C" if interrupt else number.name
+        cause = CTRL_C if interrupt else number.name
         hint = "; once more to force" if interrupt else ""
         limit_s = max(grace_s, round(self._stop_deadline_s - time.monotonic()))
         self._console.line(f"ftrain: {cause}: saving and stopping (up to {limit_s:g} s{hint})")

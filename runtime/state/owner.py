@@ -29,6 +29,11 @@ class Owner:
         """Whether the script's loop may yet show that the restored state is not its own."""
         return False
 
+    @property
+    def checks_new_values(self) -> bool:
+        """Whether it refuses the launch unless the loop sets the optimizer's edited values."""
+        return False
+
     def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
         """Whether to restore this state; the same on all ranks.  Raises StateError to refuse it."""
         return True

@@ -252,7 +252,8 @@ class RunState:
         self.restored_overflows = small.get(overflows.STATE_KEY, {})
         self._load_position(small)
         trains_on = self.training.owner.is_trainer or not self.finished
-        if rank == 0 and trains_on and self.training.hyperparameters.message:
+        may_be_ignored = trains_on and not self.training.owner.checks_new_values
+        if rank == 0 and may_be_ignored and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
         for text in self.training.hyperparameters.resize_notices if rank == 0 and trains_on else ():
             note(text)

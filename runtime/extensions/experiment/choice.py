@@ -211,6 +211,7 @@ class Chooser:
             restart=self._is_of_this_launch(record),
             same_command=is_same if digests else None,
             is_begun=is_begun,
+            is_newest=record.number == self._saved[-1].number,
             script_ended=self._outputs.script_ended,
             retrained=bool(history.trained - {record.number}),
             has_output=bool(self._call.name) or record.number in self._outputs.trainers,
@@ -323,7 +324,8 @@ class Chooser:
         # Replica groups decide together whether a trainer has finished.
         finished = facts.finished and not (environment.config.fleet.coordinator and self._call.name)
         text = messages.continues(environment, facts, step, self._source_text(record, path))
-        report = ChoiceReport("continued", record.number, self._left_behind(record))
+        left_behind = self._left_behind(record) or self._passed_over(facts)
+        report = ChoiceReport("continued", record.number, left_behind)
         if finished:
             text = messages.restored(environment, facts, step, several=self._next_number > 2)
             report = ChoiceReport("restored", record.number, "", facts.changes.uncompared)
@@ -349,12 +351,12 @@ class Chooser:
 
     def _source_text(self, record: Record, path: str) -> str:
         context = self._environment.context
-        if path:
-            return f"the checkpoint of {record.name}"
-        if context is None:  # the backend names the file
+        if context is None and not path:  # the backend names the file
             return ""
-        in_memory = context.formation.restore.in_memory
-        return "the other nodes' memory" if in_memory else "the checkpoint"
+        if context is not None and context.formation.restore.in_memory and not path:
+            return "the other nodes' memory"
+        is_one_of_several = bool(path) or self._next_number > 2
+        return f"the checkpoint of {record.name}" if is_one_of_several else "the checkpoint"
 
     def _applied(self, facts: Facts) -> tuple[str, ...]:
         """The objects' values that ``--continue`` has to set.  The restore sets an optimizer's."""
@@ -404,6 +406,18 @@ class Chooser:
         if not (is_replaced and step > 0) or self._is_of_this_launch(newest):
             return ""
         return messages.left_behind(self._environment, newest, step)
+
+    def _passed_over(self, facts: Facts) -> str:
+        """About an unfinished run in this output folder, if ``--continue`` has taken another's."""
+        situation = facts.situation
+        is_taken = situation.run == "continue" and facts.changes.folder is Folder.OTHER
+        if not is_taken or situation.restart or self._history.count:
+            return ""
+        for one in reversed(self._candidates()):
+            is_here = folder_change(one.identity, self._now, job_ids())[0] is not Folder.OTHER
+            if is_here and not one.ended and (step := self._own_step(one)) > 0:
+                return messages.left_behind(self._environment, one, step)
+        return ""
 
     # ---- what the script has got from the launcher before the choice
 

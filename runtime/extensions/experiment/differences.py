@@ -148,8 +148,11 @@ def differences(
 def distinct(found: Sequence[Difference]) -> list[Difference]:
     """The differences for a message, without those that only repeat another or are parts of it."""
     shown: list[Difference] = []
+    # A name without a dot is the user's own, such as ``learning_rate`` for ``optimizer.lr``.
+    typed = [one for one in found[:_COMPARED_MAX] if "." not in one.name]
     for one in found[:_COMPARED_MAX]:
-        is_copy = "." in one.name and one.numbers and one.numbers in (s.numbers for s in shown)
+        numbers = (other.numbers for other in (*shown, *typed))
+        is_copy = "." in one.name and one.numbers and one.numbers in numbers
         if not (is_copy or one.name.startswith(tuple(f"{s.name}." for s in shown))):
             shown.append(one)
     return [*shown, *found[_COMPARED_MAX:]]

@@ -138,6 +138,7 @@ class Situation:
     restart: bool = False  # it is of this launch, so that nobody has edited the experiment
     same_command: bool | None = None  # the script's arguments; None: it does not have them
     is_begun: bool = False  # by this command with --new, and neither finished nor stopped by hand
+    is_newest: bool = False  # no other run or trainer has trained since
     script_ended: bool = False  # the newest launch that has trained has exited with code 0
     retrained: bool = False  # an earlier trainer has just trained, and may have made the weights
     has_output: bool = True  # it is a trainer's, or a Session's whose loop has saved weights
@@ -324,6 +325,15 @@ class Facts:
         if changes.limit is not Limit.LOWER or left is None:
             return False
         return left < 0 or (left == 0 and (self.other_settings or changes.new_schedule))
+
+    @property
+    def has_no_step_for_edit(self) -> bool:
+        """Whether other settings or data would reach no step, nor one of a later trainer."""
+        changes, situation = self.changes, self.situation
+        is_alone = situation.is_newest and not (self.now.position or self.now.loop)
+        is_edited = self.other_settings or bool(changes.content)
+        is_over = self.finished or self.is_beyond_limit
+        return is_alone and is_edited and is_over and changes.limit is not Limit.ZERO
 
     @property
     def is_unclear(self) -> bool:

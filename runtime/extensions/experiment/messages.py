@@ -53,8 +53,11 @@ def new_run(environment: RankEnvironment, *, in_full: bool = False) -> str:
 def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: bool = True) -> str:
     """Why the launch neither continues a run nor leaves it, and the commands that do either."""
     record = facts.record
-    options = ("--continue",) if newest else (f"launch.run={record.number}", _OVERRIDE)
-    go_on = f"To continue that run with this launch's values, {_command(environment, *options)}"
+    named = _command(environment, f"launch.run={record.number}", _OVERRIDE)
+    how = _command(environment, "--continue") if newest else named
+    go_on = f"To continue that run with this launch's values, {how}"
+    if facts.has_no_step_for_edit:
+        go_on = f"To train on, raise the limit. To get that run's state all the same, {named}"
     if facts.other_meaning:
         unchecked = _command(environment, f"'{_UNCHECKED}'" if environment.context else _UNCHECKED)
         go_on = f"To continue that run, undo the edit, or else {unchecked}"

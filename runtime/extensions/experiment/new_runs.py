@@ -83,5 +83,11 @@ def stopped_by_hand(directory: Path, launch: str, command: Collection[str]) -> N
             write_end(directory, record.token, RunEnd.BY_HAND)
 
 
+def is_stopped_by_hand(directory: Path) -> bool:
+    """Whether ``--new`` would leave the newest run, although it has begun that."""
+    newest = read_trainers(directory)[-1:]
+    return any(one.token and read_end(directory, one.token) is RunEnd.BY_HAND for one in newest)
+
+
 def _path(directory: Path, token: str) -> Path:
     return directory / f"{token}.new-run"

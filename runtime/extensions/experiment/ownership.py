@@ -134,6 +134,15 @@ class Experiment(Owner):
         return bool(self.choice and self.choice.preliminary)
 
     @property
+    def checks_new_values(self) -> bool:
+        """See :attr:`Owner.checks_new_values`."""
+        if self._own is None or not self.is_preliminary:
+            return False
+        facts = self.comparison.facts(self._own.number)
+        is_edited = any(one.name.startswith("optimizer.") for one in facts.changes.ignored)
+        return is_edited and not (facts.is_excused or facts.other_limit)
+
+    @property
     def only_restores(self) -> bool:
         """Whether it has finished before another trainer began, so that it leaves the run alone."""
         return self.is_finished and bool(self.choice and self.choice.path)

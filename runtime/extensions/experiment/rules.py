@@ -29,6 +29,7 @@ HAS_NEW = "it has --new"
 FINISHED_OTHERWISE = "it differs from {run}, which has finished"
 UNCLEAR = "it may be either the same experiment or another one"
 IGNORED = "continuing would ignore a new value"
+NO_STEP = "its limit leaves no step to train"
 OTHER_MEANING = "the saved weights would give another model than the one that was trained"
 
 
@@ -53,6 +54,12 @@ def _starts_new(facts: Facts) -> bool:
     return facts.asks_new and (is_edited or not facts.situation.is_begun)
 
 
+def _continues_without_a_step(facts: Facts) -> bool:
+    situation = facts.situation
+    is_chosen = situation.checks and not (situation.restart or situation.joining)
+    return situation.run == "continue" and is_chosen and facts.has_no_step_for_edit
+
+
 def _is_shorter_or_of_other_class(facts: Facts) -> bool:
     is_other = facts.changes.limit is Limit.LOWER or facts.other_class
     return facts.changes.folder is Folder.TIME and is_other
@@ -69,8 +76,8 @@ RULES = (
     ),
     Rule(
         "Has another output folder, with other settings, data, loaded weights or another limit. "
-        "With a new job id in the folder, a higher limit does not count. A "
-        "[branch](../guide/checkpoints.md#branch-a-run) is exempt",
+        "With a new job id in the folder, a higher limit does not count. With "
+        "`checkpoint.override_hyperparameters`, settings and the limit don't",
         lambda f: f.is_another_experiment and not (f.is_excused or f.is_branch),
         unfinished=OTHER,
         finished=OTHER,
@@ -115,7 +122,15 @@ RULES = (
         reason=UNCLEAR,
     ),
     Rule(
-        "Has `--continue`, is a restart, or joins a running fleet",
+        "Has `--continue` with other settings or data, and a limit that leaves no step for them",
+        _continues_without_a_step,
+        unfinished=REFUSED,
+        finished=REFUSED,
+        reason=NO_STEP,
+    ),
+    Rule(
+        "Has `--continue`, is a restart, or joins a running fleet. Such a launch skips the rows "
+        "between `--new` and the first refusal",
         lambda f: f.is_excused or not f.situation.checks,
         unfinished=OWN,
         finished=OWN,
@@ -132,7 +147,7 @@ RULES = (
         lambda f: f.is_beyond_limit,
         unfinished=REFUSED,
         finished=None,
-        reason="its limit leaves no step to train",
+        reason=NO_STEP,
     ),
     Rule(
         "Has a new time stamp in the folder, and a lower limit or another class of model, loss or "

@@ -60,6 +60,21 @@ def ending(launch, code=0, *, paused=False):
 
 
 @pytest.mark.parametrize(
+    ("run", "cause", "command"),
+    [
+        ("new", "Ctrl-C", "the same command without --new"),
+        ("new", "SIGTERM", "the same command"),
+        ("auto", "Ctrl-C", "the same command"),
+    ],
+)
+def test_a_stop_names_the_command_that_resumes(run, cause, command):
+    job = SimpleNamespace(config=FtrainConfig(launch=LaunchConfig(run=run)))
+    end = EndJob(75, f"stopped ({cause}) with step 3 saved")
+    line = last_line(job, end, launch_of([0]), saved=True, paused=False, unsound="")
+    assert line.endswith(f"saved; {command} resumes from there")
+
+
+@pytest.mark.parametrize(
     ("error", "local_nodes", "advised"),
     [
         ("Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000", 2, True),

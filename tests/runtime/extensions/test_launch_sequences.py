@@ -219,7 +219,7 @@ class Watcher:
         return Seen(result.refusal, result.shown, *found, result.stopped)
 
 
-def run_launch(plan, loop, number, flag, stop_after=None, by_hand=False):
+def run_launch(plan, loop, number, flag, stop_after=None, by_hand=False, overrides=False):
     watcher = Watcher(stop_after)
     # Built-in callables, so that ftrain does not take the test's code for the script's.
     hooks = {"before_step": watcher.before_step.__call__, "is_last": watcher.is_last.__call__}
@@ -229,6 +229,7 @@ def run_launch(plan, loop, number, flag, stop_after=None, by_hand=False):
             arguments_of(plan, number),
             flag,
             by_hand=by_hand,
+            overrides=overrides,
             Session=ftrain.Session,
             attached=attached,
             **hooks,
@@ -299,9 +300,13 @@ class Reference:
             may_go_on = not run.finished or plan.steps > run.step or "steps" in run.unseen
             return is_unclear and may_go_on and "folder" not in found
 
-        assert flag == "auto"
         assert not seen.steps
-        assert any(map(may_refuse, self.runs))
+        if flag == "continue":
+            assert self.runs[-1].differs(plan) & SETTINGS
+            assert plan.steps <= self.runs[-1].step
+        else:
+            assert flag == "auto"
+            assert any(map(may_refuse, self.runs))
         assert re.search("`ftrain launch (--continue|launch.run=.*) train.py", seen.refusal)
         assert "`ftrain launch --new train.py --lr" in seen.refusal
         self.counts["refused"] += 1
@@ -310,6 +315,7 @@ class Reference:
         found = run.differs(plan)
         if flag == "continue":
             assert run is self.runs[-1]
+            assert seen.steps or seen.stopped or not found & SETTINGS, "an edit has had no effect"
             return "--continue"
         if flag == "new":
             assert run.begun_by is not None
@@ -504,6 +510,33 @@ def test_a_run_that_its_script_has_left_is_not_called_unfinished(tmp_path, monke
     run_launch(Plan(), loop, 0, "auto")
     seen = run_launch(Plan(lr=0.03, folder="b"), loop, 1, "auto")
     assert "is kept, at step 5, where its script left the loop. To continue" in seen.shown
+
+
+@pytest.mark.parametrize("loop", [SESSION, TRAINER], ids=["Session", "trainer"])
+def test_continue_names_the_folders_own_run_and_needs_a_step_for_an_edit(
+    loop, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    run_launch(Plan(), loop, 0, "auto", stop_after=3)
+    run_launch(Plan(folder="b", steps=4), loop, 1, "auto")
+    seen = run_launch(Plan(lr=0.03), loop, 2, "continue")
+    assert seen.steps == [4, 5, 6, 7]
+    assert "from the checkpoint of run 2 (output out/b)" in seen.shown
+    assert "Run 1 (output out/a) is kept, unfinished at step 3" in seen.shown
+    refusal = run_launch(Plan(), loop, 3, "continue").refusal
+    number = re.search(r"launch.run=(\d) checkpoint.override_hyperparameters=true", refusal)[1]
+    again = run_launch(Plan(), loop, 4, number, overrides=True)
+    assert (again.refusal, again.steps, again.last_weights) == ("", [], seen.last_weights)
+
+
+def test_a_rate_that_the_loop_sets_is_not_reported_as_ignored(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sets_rate = "    optimizer.param_groups[0]['lr'] = args.lr\n    before_step("
+    loop = SESSION.replace("    before_step(", sets_rate)
+    run_launch(Plan(), loop, 0, "auto", stop_after=3)
+    seen = run_launch(Plan(lr=0.03), loop, 1, "auto")
+    assert (seen.steps[0], seen.rates) == (3, {0.03})
+    assert "saved values" not in seen.shown
 
 
 SAVES_IN_LOOP = SESSION.replace(

@@ -99,6 +99,7 @@ ROW = {"content": "b"}
 ELSEWHERE, NEW_JOB = folder("other"), folder("out-4102")
 DATED = {"repeats_time": True}
 RESTART = {"restart": True}
+CONTINUE_NEWEST = {"run": "continue", "is_newest": True}  # else a later trainer may get the edit
 
 CASES = [
     ([], {}, OWN, OWN),
@@ -169,6 +170,13 @@ CASES = [
     ([], {"run": "new", **RESTART}, OWN, OWN),
     ([ELSEWHERE, RATE, LOWER, DATA], {"run": "continue"}, OWN, OWN),
     ([ALPHA], {"run": "continue"}, REFUSED, REFUSED),
+    ([RATE], CONTINUE_NEWEST, OWN, REFUSED),
+    ([ROW], CONTINUE_NEWEST, OWN, REFUSED),
+    ([RATE, LOWER], {**CONTINUE_NEWEST, "steps_left": -2}, REFUSED, REFUSED),
+    ([LOWER], {**CONTINUE_NEWEST, "steps_left": -2}, OWN, OWN),
+    ([RATE, HIGHER], CONTINUE_NEWEST, OWN, OWN),
+    ([CODE, UPGRADE], CONTINUE_NEWEST, OWN, OWN),
+    ([RATE, {"limits": [0.0]}], CONTINUE_NEWEST, OWN, OWN),  # it only exports
     ([ELSEWHERE, CLIPPING], {"run": "1"}, REFUSED, REFUSED),
     ([ELSEWHERE, CLIPPING], {"run": "1", "overrides": True}, OWN, OWN),
 ]
