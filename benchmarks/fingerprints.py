@@ -32,6 +32,7 @@ TIMED = (
     (weights, "_note_loaded"),
     (ownership.Experiment, "__init__"),
     (ownership.Experiment, "admits"),
+    (ownership.Experiment, "opened"),
     (observer.ExperimentObserver, "ready"),
 )
 
