@@ -90,7 +90,7 @@ def identify(
     return identity, weights
 
 
-def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
+def record_of_release(small: Mapping[str, Any], now: Identity, run: RunState) -> Record:
     """A record for state that a version before 0.4.0 has saved, which has only a few settings."""
     state = small["state"]
     recorded = state.get("hyperparameters")
@@ -98,6 +98,9 @@ def record_of_release(small: Mapping[str, Any], now: Identity) -> Record:
     # Without the script's own values, only a scheduler's initial rate shows what it has set.
     known = [g for one in groups for g in one if recorded or "initial_lr" in g]
     settings = settings_of(known if recorded else [{"lr": g["initial_lr"]} for g in known])
+    # In ``now``, a trainer's argument stands in place of the optimizer's value of the same name.
+    live = settings_of(_live_groups(run))
+    settings = {key: one for key, one in settings.items() if one != live.get(key)}
     identity = replace(now, settings=settings, world_size=small["world"][1])
     step = small["step"]
     if 0 < now.total_steps < step:  # so its limit was at least that step

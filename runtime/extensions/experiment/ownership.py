@@ -201,7 +201,7 @@ class Experiment(Owner):
             self._follow_size(small, saved)
             return True
         self.comparison.see_objects(small["state"].get("objects", {}))
-        own = saved[-1] if saved else record_of_release(small, self.comparison.now)
+        own = saved[-1] if saved else record_of_release(small, self.comparison.now, self._run)
         if self.choice is None or self.choice.source is not Source.CHECKPOINT:
             if self.reads_plan:
                 known = self.history.records if self.history.step == small["step"] else []

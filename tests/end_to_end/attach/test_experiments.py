@@ -256,7 +256,7 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
     again = stages("a", "8")
     assert ("step first" in again, "step second" in again) == (False, False)
     assert weights(again) == weights(longer)
-    assert "already complete at step 6, so no step was trained" in again
+    assert "already complete at step 6 of the last trainer, so no step was trained" in again
     assert "resumes" not in again
 
 
