@@ -118,12 +118,14 @@ def continues(environment: RankEnvironment, facts: Facts, step: int, source: str
 
     Without a ``source``, another line has named it, and this one is empty if it adds nothing.
     """
-    changes = _worth_naming(facts)
+    changes, kept = _worth_naming(facts), "weights, random state and data position"
+    if environment.config.checkpoint.data_stage and changes.data:  # another line is about the data
+        changes, kept = replace(changes, data=""), "weights and random state"
     text = f"resumes at step {step} from {source}" if source else "this launch continues the run"
     if not changes.texts():
         return text if source else ""
     values = " and this launch's values" if facts.asks_to_continue and changes.ignored else ""
-    text += f", with its weights, random state and data position{values}, although {changes}"
+    text += f", with its {kept}{values}, although {changes}"
     if changes.limit is Limit.HIGHER and changes.new_schedule:
         text += f". The first {step} steps have followed the schedule for the old limit"
     return f"{text}. To start from step 0, {new_run(environment)}"
