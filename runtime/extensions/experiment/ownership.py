@@ -455,9 +455,12 @@ class Experiment(Owner):
                 link.report_choice(choice.text, changed(choice.report, shown=shown))
         self._say_held()
         if self._own is not None:  # for the restart check
-            changes = self.comparison.facts(self._own.number).changes
+            facts = self.comparison.facts(self._own.number)
+            changes = facts.changes
             names = [one.name for one in (*changes.values, *changes.drift)]
-            names += ["the dataset"] * bool(changes.data or changes.content)
+            # In a restart only the samples count: an attribute may be of the process.
+            if (changes.data or changes.content) and not facts.situation.restart:
+                names.append("the dataset")
             NOTES.extend(Note(Severity.CHANGED, name) for name in names)
 
     def _say_held(self) -> None:

@@ -46,7 +46,7 @@ def _words(words: str) -> re.Pattern[str]:
 # Names of attributes.  The first two apply only to single values, never to arrays or lists.
 _OF_THE_PROCESS = _words(
     "rank world replicas? workers? procs? process(es)? pid distributed device epochs? "
-    "count(er)? calls (start|end|load)_time ^_*time$ timestamp elapsed fingerprint host(name)?"
+    "count(er)? calls (start|end|load)_time ^_*time$ timestamp elapsed fingerprint host(name)? shm"
 )
 _WRITTEN = _words(
     "out(put)?s?(dir|file)? log(s|ging|dir|file)? save(dir)? checkpoints? ckpts? results? runs? "

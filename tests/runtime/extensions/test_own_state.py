@@ -355,5 +355,8 @@ def test_datasets_of_equal_length_are_told_apart_and_their_copies_are_not(make):
 
 
 def test_attributes_of_the_process_are_no_part_of_the_data():
-    first, second = (Lazy(seed=0, rank=n, epoch=n, cache={n: n}, lock=object()) for n in (0, 1))
+    first, second = (
+        Lazy(seed=0, rank=n, epoch=n, cache={n: n}, lock=object(), _shm_prefix_int=n)
+        for n in (0, 1)
+    )
     assert describe_sources([first]) == describe_sources([second])

@@ -174,6 +174,7 @@ def test_the_process_and_its_tools_do_not_count():
             rank=number,
             world_size=number + 1,
             _epoch=number,
+            _shm_prefix_int=number,
             rng=random.Random(number),
             generator=torch.Generator().manual_seed(number),
             numpy_rng=np.random.default_rng(number),
