@@ -12,7 +12,9 @@ from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.errors import NumericsError, SkipError
 from ftrain.comms.files.handoff import run_handoff
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import FailedUpdate
+from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.catalog import IN_PLACE, missing
 from ftrain.runtime.base.rank_process import Launcher, is_loaded, set_launcher
 from ftrain.runtime.base.stop_signals import STOPS
@@ -79,13 +81,14 @@ def save_last_step(error: SystemExit | None) -> None:
         script_ended(error)
 
 
-def after_success() -> None:
-    """The script has ended with code 0, which may be its reaction to a stop signal."""
+def after_success(page: TelemetryPage) -> None:
+    """The script has ended with code 0, which it also does after a stop."""
+    STOPS.after_script()
     if is_loaded():
         from ftrain.runtime.extensions.experiment.program import PROGRAM
 
-        PROGRAM.succeeded = not STOPS.signalled
-    STOPS.after_script()
+        has_stopped = STOPS.signalled or page[Word.PHASE] == Phase.STOPPED
+        PROGRAM.succeeded = not has_stopped
 
 
 def after_error(error: BaseException) -> None:

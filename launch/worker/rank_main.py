@@ -105,7 +105,7 @@ def run(program: Program, error_file: str) -> NoReturn:
         if classify(error) is not ErrorClass.PEER:
             link.restart(f"its script fails with {error}")
     if code == 0:
-        entry.after_success()
+        entry.after_success(page)
         page[Word.SUCCEEDED_PID] = os.getpid()  # a fork of the script may come here too
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found

@@ -22,7 +22,12 @@ from types import SimpleNamespace
 
 from ftrain.comms.host.process import die_with_parent
 from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Where, Word
-from ftrain.recovery.injection.faults import FaultKind, poll_fault, poll_loader_fault
+from ftrain.recovery.injection.faults import (
+    FaultKind,
+    fix_fault_offset,
+    poll_fault,
+    poll_loader_fault,
+)
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.recovery.observer import STACK_SIGNAL
 
@@ -51,6 +56,7 @@ def train(page: TelemetryPage) -> None:
     lasting = Word.BAD_NODE_UNTIL_NS, Word.SLOW_STEP_UNTIL_NS
     while epoch > 1 and (run_dir / "await-fault").exists() and not any(page[w] for w in lasting):
         time.sleep(0.002)
+    fix_fault_offset(page)
     page[Word.STEP_MEDIAN_NS] = 6_000_000
     collectives = 0
     for step in range(1_000_000):

@@ -3,6 +3,8 @@
 Scripts run in this process.  The reference is the same script without an interruption.
 """
 
+import itertools
+
 import pytest
 import torch
 from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run, weights
@@ -88,9 +90,13 @@ def test_a_step_may_replace_a_kept_object(run):
         "window.update(loss.item())",
     )
     whole = run(HEAD + body, run_dir="whole")[0]
-    for steps in (5, 7, 10, 14):
+    found, _, shown = run(HEAD + body, steps=5)
+    assert shown == ""
+    for before, steps in itertools.pairwise((5, 7, 10, 14)):
         found, _, shown = run(HEAD + body, steps=steps)
-        assert [line for line in shown.splitlines() if "resumes at step" not in line] == []
+        resumes, continues = shown.splitlines()  # and no warning
+        assert f"resumes at step {before}" in resumes
+        assert f"the limit is {steps}, and was {before}" in continues
     assert weights(found) == weights(whole)
 
 
