@@ -43,8 +43,8 @@ def test_the_guides_branch_equals_plain_pytorch_and_leaves_the_original(shown, t
             sh(line)
     files = list(Path("ftrain-runs/anneal").rglob("*.seg"))
     assert [(file.parent.name, file.stat().st_nlink) for file in files] == [("400", 2)]
-    _, _, _, run_dir, _, *arguments = shlex.split(recipe[-1])
-    branch = run_launch(tmp_path, *saving, run_dir=run_dir, arguments=arguments)
+    _, _, flag, _, run_dir, _, *arguments = shlex.split(recipe[-1])
+    branch = run_launch(tmp_path, flag, *saving, run_dir=run_dir, arguments=arguments)
 
     command = [sys.executable, "train.py", "--plain", *arguments]
     plain = subprocess.run(command, check=True, capture_output=True, text=True).stdout

@@ -36,7 +36,7 @@ def stopped(fleet: Fleet, apart_s: float) -> list[int]:
     """The boundaries that groups save when each is told to stop a moment after the one before."""
     for group in range(fleet.groups):
         lock = fleet.folder / "run" / f"group-{group}" / "lock"
-        os.kill(int(lock.read_text()), signal.SIGTERM)
+        os.kill(int(lock.read_text().splitlines()[0]), signal.SIGTERM)
         time.sleep(apart_s)
     shown = fleet.finish()
     assert fleet.process.returncode == 75, shown
