@@ -43,6 +43,8 @@ second = profile(activities=[ProfilerActivity.CPU])
 for step, batch in session.steps():
     end()
     found[step - 1], work = work, [0, 0]
+    while step < 49 and session._lifecycle.generation.backend.capturing:
+        time.sleep(0.01)  # steps beside a snapshot's background work are timed
     if step == 20:
         model.append(more := layers(250))
         optimizer.add_param_group({"params": more.parameters()})
