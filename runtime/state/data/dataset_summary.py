@@ -29,7 +29,7 @@ _FILE = re.compile(r"^\S.*\.(?!log$)\w{1,8}$")
 # Attributes that may differ between two starts on the same data.
 _OF_THE_PROCESS = re.compile(
     r"rank|world|replica|worker|proc|distributed|device|epoch|cache|count|calls|time|pid|log|"
-    r"fingerprint|state|shm|_info$|^_format",
+    r"fingerprint|state|(^|_)shm(_|$)|_info$|^_format",
     re.IGNORECASE,
 )
 

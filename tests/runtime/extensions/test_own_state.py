@@ -340,6 +340,7 @@ def file_with(name, text):
     "make",
     [
         lambda n, _: Lazy(seed=n),
+        lambda n, _: Lazy(hashmap={"label": n}),
         lambda n, _: Subset(Lazy(split=f"part{n}"), range(10)),
         lambda n, _: ConcatDataset([Lazy(seed=0), Lazy(seed=n)]),
         lambda n, _: Lazy(encodings={"ids": [[n, 1]] * 1000}),
