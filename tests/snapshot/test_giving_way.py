@@ -112,6 +112,8 @@ def test_a_kill_costs_one_level_and_nothing_is_freed_before_the_next_generation(
         until(lambda: len(slots_of(manager, 0)) == 2)
         with Rank(manager, epoch=2, nbytes=NBYTES) as rank:
             assert rank.restored(3, epoch=1) == {0: rank.content(3)}
+            # The new generation's report is sent after the message about the freed slot.
+            until(lambda: manager.drain() or manager.report.epoch == 2)
             assert not manager.report.killed
             leave(manager, 1)  # the new ranks are watched too, although they needed no new slots
             reaches(manager, MemoryLevel.CHECKPOINTS)
