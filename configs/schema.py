@@ -223,6 +223,7 @@ class DetectionConfig:
     gil_busy_s: float = 60.0  # holding the GIL while burning CPU
     user_stall_s: float = 600.0  # user code that merely takes long
     user_warn_s: float = 30.0  # when to warn about it, with its stack
+    stall_timeout_s: float = 0.0  # a reported stall then stops the job; 0: it waits
     poll_s: float = 0.25
     node_lease_s: float = 5.0
     suspect_steps: int = 10  # after a restore, a loss that is not finite speaks against it; 0: off

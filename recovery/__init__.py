@@ -8,6 +8,7 @@ agent runs them for its own ranks (``launch/agent/rank_monitor.py``).
 - ``observer.py``: samples a node's ranks for the watchdog (``protocol/watchdog.py``).
 - ``stalls.py``: measures how long a rank has stalled, and in which operations.
 - ``idleness.py``: measures how long a rank has been idle, or has waited for other ranks.
+- ``progress.py``: measures whether a rank ends steps, or shows other progress.
 - ``process_usage.py``: reads the CPU time, I/O and TCP traffic of a process and its descendants.
 - ``node_file.py``: the file in which an agent lists its node's processes.
 - ``injection/``: fault injection.

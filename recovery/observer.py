@@ -24,11 +24,12 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StalledRank,
     StepTimes,
 )
-from ftrain.comms.protocol.messages import EarlierHangs
+from ftrain.comms.protocol.messages import EarlierHangs, NodeStall
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.idleness import IdleTracker
 from ftrain.recovery.process_usage import Usage, children_since, usage_of
+from ftrain.recovery.progress import ProgressTracker, stall_of
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
@@ -58,7 +59,8 @@ class Observer:
         self._watched: dict[int, _Watched] = {}
         self.stalled: tuple[StalledRank, ...] = ()  # at the newest poll
         self.quiet: tuple[QuietRank, ...] = ()  # likewise
-        self._idle_interval_s = idle_interval_s(config)
+        self.stall: NodeStall | None = None  # likewise
+        self._config = config
         self.step_s = 0.0  # the longest median step
         self.steps_done = 0  # the least of the ranks
         self._counted: int | None = None  # the newest boundary that new_counts() has returned
@@ -66,7 +68,7 @@ class Observer:
     def add(self, rank: int, pid: int, page: TelemetryPage) -> None:
         """Watch ``rank``; its page stays the caller's. ProcessLookupError: it is gone already."""
         self.remove(rank)
-        self._watched[rank] = _Watched(rank, pid, page, self._idle_interval_s)
+        self._watched[rank] = _Watched(rank, pid, page, self._config)
 
     def remove(self, rank: int) -> None:
         """Stop watching ``rank``."""
@@ -106,6 +108,7 @@ class Observer:
         verdicts = self._watchdog.observe(now_ns, [*samples, *remote])
         self._follow_stalls(samples)
         self._follow_idleness(now_ns, samples)
+        self._follow_progress(samples)
         local = [verdict for verdict in verdicts if verdict.rank in self._watched]
         for verdict in local:
             if verdict.action == WARN:
@@ -136,6 +139,12 @@ class Observer:
         quiet = tuple(filter(None, states))
         self.quiet = () if all(state.exited for state in quiet) else quiet
 
+    def _follow_progress(self, samples: Sequence[RankSample]) -> None:
+        trackers = [watched.progress for watched in self._watched.values()]
+        for tracker, sample in zip(trackers, samples, strict=True):
+            tracker.update(self._watchdog.now_ns, sample)
+        self.stall = stall_of(trackers, samples)
+
     def read_progress(self) -> None:
         """Update ``steps_done`` without a poll, which would judge ranks that have ended."""
         pages = (watched.page for watched in self._watched.values())
@@ -145,6 +154,7 @@ class Observer:
         """The rank is about to be asked for its stack; writing that is no sign of work."""
         if rank in self._watched:
             self._watched[rank].idleness.expect_stack()
+            self._watched[rank].progress.expect_stack()
 
     def order_timing(self) -> None:
         """Have the ranks time their next steps."""
@@ -245,12 +255,13 @@ class _Vitals(NamedTuple):
 class _Watched:
     """One local rank: descriptors of its /proc files, which stay its own if the pid is reused."""
 
-    def __init__(self, rank: int, pid: int, page: TelemetryPage, idle_interval_s: float) -> None:
+    def __init__(self, rank: int, pid: int, page: TelemetryPage, config: DetectionConfig) -> None:
         self.rank = rank
         self.pid = pid
         self.page = page
         self.stalls = StallTracker(page)
-        self.idleness = IdleTracker(page, lambda: usage_of(pid), idle_interval_s)
+        self.idleness = IdleTracker(page, lambda: usage_of(pid), idle_interval_s(config))
+        self.progress = ProgressTracker(page, lambda: usage_of(pid), config.user_stall_s)
         self._fds: list[int] = []
         try:
             for name in ("stat", f"task/{pid}/stat"):

@@ -221,6 +221,7 @@ class RestartOrder:
 
     epoch: int
     failures: tuple[RankFailure, ...]
+    unreachable: tuple[str, ...] = ()  # the snapshot managers of nodes behind a cut link
 
 
 NCCL_RETRIES_FOR_EVER = 2**31 - 1  # as a retry time

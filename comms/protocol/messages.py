@@ -11,6 +11,8 @@ import math
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
+from ftrain.comms.protocol.phases import Phase as RankPhase
+
 
 class NodeState(StrEnum):
     """What a node's ranks are doing, as its agent reports it."""
@@ -330,6 +332,16 @@ class Updates:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeStall:
+    """None of a node's ranks has ended a step for ``detection.user_stall_s``."""
+
+    phases: tuple[tuple[int, RankPhase], ...]  # of each living rank
+    waiting: tuple[int, ...] = ()  # those that are in a collective
+    progress: bool = False  # a rank has shown other progress in that time
+    idle_allowed: bool = False  # a rank is inside ftrain.allow_idle()
+
+
+@dataclass(frozen=True, slots=True)
 class StandbyState:
     """A spare's ranks have run the set-up for a generation, or have failed to."""
 
@@ -471,7 +483,9 @@ class NodeReport:
     sealed_step: int = -1  # of the last snapshot of local ranks that are ending by themselves
     exiting_epoch: int = -1  # as STOPPED in this epoch, except that killed ranks still hold memory
     exit_progress: int = 0  # grows while killed ranks release memory or write core files
-    unreachable: tuple[str, ...] = ()  # managers that its restore needs, and that don't answer it
+    unreachable: tuple[str, ...] = ()  # managers of nodes that it needs, which don't answer it
+    left_loop: bool = False  # every local rank is past its training loop
+    stall: NodeStall | None = None
 
     @property
     def needs_reset(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from types import MappingProxyType
 
 
 class Phase(IntEnum):
@@ -20,6 +21,25 @@ class Phase(IntEnum):
     FLEET = 9  # waits for other replica groups, whose trouble is not this one's
     UNTRACKED = 10  # outside the steps that all ranks take together: it may take any time
     SAVING = 11  # writes its own checkpoint file, or waits for the other ranks to finish theirs
+
+
+# In messages, these follow "has stalled".
+PLACES = MappingProxyType(
+    {
+        Phase.STARTING: "in the script's set-up",
+        Phase.RESTORING: "in the restore",
+        Phase.STEP: "in a step",
+        Phase.OPTIMIZER: "in the optimizer's step",
+        Phase.BOUNDARY: "between two steps",
+        Phase.DECLARED: "in an evaluation or another declared phase",
+        Phase.HOLDING: "in a pause",
+        Phase.STOPPED: "after the stop",
+        Phase.FINISHED: "after the training loop",
+        Phase.FLEET: "in an exchange with other replica groups",
+        Phase.UNTRACKED: "in the script",
+        Phase.SAVING: "while saving",
+    }
+)
 
 
 class Where(IntEnum):

@@ -4,6 +4,7 @@ hang_steps: 10.0
 gil_busy_s: 60.0
 user_stall_s: 600.0
 user_warn_s: 30.0
+stall_timeout_s: 0.0  # a reported stall then stops the job; 0: it waits
 poll_s: 0.25
 node_lease_s: 5.0
 suspect_steps: 10  # a NaN this soon after a restore: older state is restored; 0: off

@@ -308,6 +308,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "detection.gil_busy_s": (lambda v: v > 0, "more than 0"),
     "detection.user_stall_s": (lambda v: v > 0, "more than 0"),
     "detection.user_warn_s": (lambda v: v > 0, "more than 0"),
+    "detection.stall_timeout_s": _at_least(0),
     "detection.suspect_steps": _at_least(0),
     "numerics.audit_every_steps": _at_least(0),
     "numerics.skips_max": _at_least(0),

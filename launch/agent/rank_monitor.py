@@ -23,7 +23,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TimingOrder,
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import NodeStall, RankFailure
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.link_probe import LinkProbe
@@ -37,7 +37,11 @@ _TIMEOUT_VERDICT_S = 3.0  # likewise, after a backend's timeout, which is minute
 
 
 class RankMonitor:
-    """Monitors one generation of ranks at a time; ``fail`` receives the failures that it finds."""
+    """Monitors one generation of ranks at a time.
+
+    ``fail`` receives the failures that it finds, and ``cut_off`` the addresses of the snapshot
+    managers whose nodes are behind a cut link.
+    """
 
     def __init__(
         self,
@@ -45,12 +49,14 @@ class RankMonitor:
         node: int,
         coordinator: CoordinatorClient,
         fail: Callable[[RankGroup, RankFailure], None],
+        cut_off: Callable[[tuple[str, ...]], None] = lambda addresses: None,
     ) -> None:
         self._job = job
         self._config = job.config.detection
         self._node = node
         self._coordinator = coordinator
         self._fail = fail
+        self._cut_off = cut_off
         self._group: RankGroup | None = None
         self._observer: Observer | None = None
         self._probe: LinkProbe | None = None
@@ -68,6 +74,11 @@ class RankMonitor:
     def stalled(self) -> bool:
         """Whether the newest telemetry said that a rank makes no progress."""
         return self._was_stalled
+
+    @property
+    def stall(self) -> NodeStall | None:
+        """The ranks' state, if they have ended no step for long."""
+        return self._observer.stall if self._observer is not None else None
 
     def begin(self, group: RankGroup) -> None:
         """Watch this group instead of the one before."""
@@ -114,6 +125,7 @@ class RankMonitor:
         if group is None or observer is None:
             return
         if debugger_active(debugger_terminal()):  # the observer's clock stands still meanwhile
+            observer.stall = None
             self._report(paused=True)
             return
         now_ns = time.monotonic_ns()
@@ -199,6 +211,8 @@ class RankMonitor:
             return
         if isinstance(message, RestartOrder):
             self._restart(group, message.failures)
+            if message.unreachable:
+                self._cut_off(message.unreachable)
             return
         if isinstance(message, KnownWaits):
             if self._observer is not None:

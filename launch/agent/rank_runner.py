@@ -167,7 +167,7 @@ class RankRunner:
         self._failed_ns = 0  # when the first failure of the epoch was noticed
         self._stopped_ns = 0
         self._total_steps = self._save_step = 0
-        self.monitor = RankMonitor(job, self._node, coordinator, self._report_hang)
+        self.monitor = RankMonitor(job, self._node, coordinator, self._report_hang, self._cut_off)
         self._links = RankLinks(self._from_rank)
         machine.warming(True)
 
@@ -618,6 +618,7 @@ class RankRunner:
             self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
             self._machine.cost(self.group.protection_cost())
             self._machine.updated(self.group.updates())
+            self._machine.stalled(self.monitor.stall, left_loop=self.group.all_left_loop)
             if self.group.parking and self.group.left_loop:
                 self._machine.cannot_park(self.group.epoch)
             if self.group.parking and self.group.saved_for_move:
@@ -684,6 +685,10 @@ class RankRunner:
     def _report_hang(self, group: RankGroup, failure: RankFailure) -> None:
         if self.running:
             self._report_failure(group, failure)
+
+    def _cut_off(self, addresses: tuple[str, ...]) -> None:
+        self._machine.cut_off(addresses)
+        self._driver.pump()
 
     def update_peers(self, effect: UpdatePeers) -> None:
         """Give the snapshot manager its peers' current addresses, and the job's memory level."""

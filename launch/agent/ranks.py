@@ -245,6 +245,11 @@ class RankGroup:
         return any(r.status == 0 or r.left_loop for r in self.ranks if not r.lost)
 
     @property
+    def all_left_loop(self) -> bool:
+        """Whether every rank has ended well, or is past its training loop."""
+        return all(rank.status == 0 or rank.left_loop for rank in self.ranks)
+
+    @property
     def pids(self) -> tuple[int, ...]:
         """The pids of the ranks that were forked, dead or alive."""
         return tuple(rank.pid for rank in self.ranks if rank.pid)

@@ -1,7 +1,7 @@
-"""Checks that a node reaches the snapshot managers that its restore needs.
+"""Checks that a node reaches the snapshot managers that it needs, or that were cut off from it.
 
-The transfer itself can't tell: a cut link may also hold the ranks in ``init_process_group``, before
-they ask for anything.  The coordinator decides what follows
+A restore's transfer can't tell: a cut link may also hold the ranks in ``init_process_group``,
+before they ask for anything.  The coordinator decides what follows
 (``recovery/protocol/membership/cuts.py``).
 """
 
@@ -42,10 +42,13 @@ class SourceProbe:
                 async with asyncio.timeout(_EVERY_S):
                     await self._due.wait()
             self._due.clear()
+            before = self._machine.report.unreachable
             addresses = self._machine.sources_to_probe()
             answered = await asyncio.gather(*map(self._answers, addresses))
             unanswered = [one for one, ok in zip(addresses, answered, strict=True) if not ok]
-            self._machine.probed(unanswered)
+            # Diagnosis may have added an address meanwhile.
+            added = {*self._machine.report.unreachable} - {*before}
+            self._machine.probed(sorted({*unanswered, *added}))
             self._pump()
 
     async def _answers(self, address: str) -> bool:

@@ -39,6 +39,7 @@ _WARNINGS = (
     "spike",
     "rate_jump",
     "spares",
+    "stall",
 )
 _STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31", "cannot_restart": "31"}
 

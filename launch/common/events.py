@@ -292,6 +292,20 @@ class VerdictEvent(TextEvent, frozen=True, kw_only=True, tag="verdict"):
     stacks: dict[str, str] = field(default_factory=dict)  # by rank
 
 
+class StallData(Struct, frozen=True):
+    """Payload of :class:`StallEvent`."""
+
+    step: int
+    stalled_s: float
+    notified: bool  # False: a stall of about this length has ended there before
+
+
+class StallEvent(TextEvent, frozen=True, kw_only=True, tag="stall"):
+    """The ranks have shown no progress, or have ended no step, for long."""
+
+    data: StallData
+
+
 class SlowdownEvent(TextEvent, frozen=True, kw_only=True, tag="slowdown"):
     """Time that the rank or link of a slow verdict has cost since the previous such event."""
 
@@ -656,6 +670,7 @@ ProblemEvent = (
     | LapseEvent
     | CannotRestartEvent
     | RateJumpEvent
+    | StallEvent
 )
 
 EVENT_TYPES: dict[str, type[Event]] = {

@@ -122,6 +122,8 @@ class EventNotifications:
             self._send(notification(self._run, action, fields["text"], step=data["step"]))
         elif kind == "choice" and fields["data"]["left_behind"]:
             self._send(notification(self._run, "left_behind", fields["text"]))
+        elif kind == "stall":
+            self._loop.call_soon_threadsafe(self._send_stall, fields["text"], dict(fields["data"]))
         elif kind == "rate_jump":
             self._send(notification(self._run, kind, fields["text"], **fields["data"]))
         elif kind in _EVENT_KINDS:
@@ -134,16 +136,26 @@ class EventNotifications:
         if data.pop("repair") == Repair.NONE and data["tier"] != FINAL:
             self._send(notification(self._run, kind, text, **data))
 
+    def _send_stall(self, text: str, data: dict[str, Any]) -> None:
+        """A stalled set-up or end of the script is not sent again as a long routine wait."""
+        if not data.pop("notified"):
+            return
+        for name in [name for name in self._timers if self._waits[name].get("routine")]:
+            self._timers.pop(name).cancel()
+        self._send(notification(self._run, "stall", text, **data))
+
     def _follow_wait(self, wait: Mapping[str, Any]) -> None:
         name = wait["name"]
         if name == "fleet":  # the fleet's coordinator reports it for all groups
+            return
+        if name == "stall":  # its own event has been sent
             return
         is_long = name in self._waits and name not in self._timers
         if timer := self._timers.pop(name, None):
             timer.cancel()
         if wait.get("ended"):
             self._waits.pop(name, None)
-            if is_long:
+            if is_long and not wait.get("routine"):
                 text = f"waited {age_text(wait['waited_s'])} for {wait['what']}"
                 self._send(notification(self._run, "wait_ended", text, waited_s=wait["waited_s"]))
             return

@@ -18,6 +18,7 @@ from ftrain.launch.coordinator.steering import (
 from ftrain.recovery.protocol.membership.elastic import ElasticSize
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.rules.stalls import StallPolicy
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.rewind import RunExtent
 from ftrain.runtime.base.patching.catalog import WARM_SPARES
@@ -58,6 +59,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         tick_s=TICK_S,
         stepped_down=usable_step_down(job.state.step_down.stored, config),
         sizing=sizing,
+        stalls=StallPolicy(config.detection.user_stall_s, config.detection.stall_timeout_s),
     )
 
 

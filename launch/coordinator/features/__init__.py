@@ -48,5 +48,6 @@ Telling the user:
 - ``protection_costs.py``: reports the cost of snapshots.
 - ``grace.py``: warns if a checkpoint would outlast the grace period.
 - ``restart_obstacles.py``: drops repeated reasons why a restore would be refused.
+- ``stalled_ranks.py``: reports ranks that show no progress, with their script lines.
 - ``stalls.py``: reports a stalled file system.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -65,6 +65,7 @@ class JobDiagnosis(JobFeature):
         swap: asks for a node's replacement by a spare; returns why not, or "".
         repair: is told whether the replicas are equal; None: corruption is only reported.
         hardware: the current findings about some nodes' GPUs and ports.
+        addresses: those of some nodes' snapshot managers.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class JobDiagnosis(JobFeature):
         swap: Callable[[int, int, str], str],
         repair: ReplicaRepair | None = None,
         hardware: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
+        addresses: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
     ) -> None:
         self._config = job.config.detection
         self._send = send
@@ -87,6 +89,7 @@ class JobDiagnosis(JobFeature):
         self._tell = tell
         self._repair = repair
         self._hardware = hardware
+        self._addresses = addresses
         self._rules = DiagnosisRules(self._config)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
@@ -110,6 +113,7 @@ class JobDiagnosis(JobFeature):
             swap=lambda *request: diagnosis._request_swap(*request),
             repair=job.features[ReplicaRepair],
             hardware=job.features[JobHardware].of_nodes,
+            addresses=lambda nodes: diagnosis._addresses_of(nodes),
         )
         return diagnosis
 
@@ -207,12 +211,22 @@ class JobDiagnosis(JobFeature):
             text = f"node {found.nodes[-1]} is not swapped: {why_not}"
             self._show(Notice("warning", f"{text}. Training needs the link to return", {}))
         if action == "restart":
-            node_of = self._rules.node_of
-            for node in {node_of(failure.rank) for failure in found.failures}:
-                own = tuple(f for f in found.failures if node_of(f.rank) == node)
-                if node is not None:
-                    self._restarts[node] = RestartOrder(epoch, own)
-                    self._send(node, self._restarts[node])
+            self._order_restart(epoch, found)
+
+    def _order_restart(self, epoch: int, found: Diagnosis) -> None:
+        """One end of a cut link is told to probe it, so that the job can wait for its return."""
+        node_of = self._rules.node_of
+        nodes = {node for one in found.failures if (node := node_of(one.rank)) is not None}
+        for node in nodes:
+            own = tuple(one for one in found.failures if node_of(one.rank) == node)
+            links = [link for link in found.links if node in link and node == max(nodes)]
+            peers = {end for link in links for end in link} - {node}
+            self._restarts[node] = RestartOrder(epoch, own, self._addresses(peers))
+            self._send(node, self._restarts[node])
+
+    def _addresses_of(self, nodes: Collection[int]) -> tuple[str, ...]:
+        reports = self._job.machine.member_reports()
+        return tuple(r.smp_address for r in reports if r.node in nodes and r.smp_address)
 
     def _announce(self, epoch: int, found: Diagnosis, action: str, stacks: dict[str, str]) -> None:
         if hardware := self._hardware({*found.nodes, *(n for link in found.links for n in link)}):
@@ -231,14 +245,20 @@ class JobDiagnosis(JobFeature):
             self._show(Notice("verdict", text, {}))
 
     async def _read_stacks(self, epoch: int, ranks: tuple[int, ...]) -> dict[str, str]:
+        nodes = {rank: node for rank in ranks if (node := self._rules.node_of(rank)) is not None}
+        return await self.stacks(epoch, nodes, _STACK_S)
+
+    async def stacks(
+        self, epoch: int, nodes: Mapping[int, int], timeout_s: float
+    ) -> dict[str, str]:
+        """The stacks of those ranks that answer in time; ``nodes`` has the node of each."""
         futures = {}
-        for rank in ranks:
-            if (node := self._rules.node_of(rank)) is not None:
-                futures[rank] = asyncio.get_running_loop().create_future()
-                self._stacks[epoch, rank] = futures[rank]
-                self._send(node, StackRequest(epoch, rank))
+        for rank, node in nodes.items():
+            futures[rank] = asyncio.get_running_loop().create_future()
+            self._stacks[epoch, rank] = futures[rank]
+            self._send(node, StackRequest(epoch, rank))
         if futures:
-            await asyncio.wait(futures.values(), timeout=_STACK_S)
+            await asyncio.wait(futures.values(), timeout=timeout_s)
         for rank in futures:
             self._stacks.pop((epoch, rank), None)
         return {str(rank): f.result() for rank, f in futures.items() if f.done() and f.result()}

@@ -31,6 +31,7 @@ from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.rewinds import RewindCheckpoints
 from ftrain.launch.coordinator.features.run_choice import RunChoice
 from ftrain.launch.coordinator.features.save_requests import SaveRequests
+from ftrain.launch.coordinator.features.stalled_ranks import StalledRanks
 from ftrain.launch.coordinator.features.stalls import Stalls
 from ftrain.launch.coordinator.features.state_disk import StateDisk
 from ftrain.launch.coordinator.features.time_limit import TimeLimit
@@ -59,6 +60,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     # The line of a resume needs the progress, and an incident's line follows its verdicts.
     Progress,
     JobDiagnosis,
+    StalledRanks,
     ReplicaRepair,
     FailedStartLog,
     Incidents,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from ftrain.comms.protocol.diagnosis_messages import QuietRank
 from ftrain.comms.protocol.messages import FailureKind
-from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.protocol.phases import PLACES, Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import (
     STACKS_MAX,
@@ -26,13 +26,7 @@ from ftrain.recovery.protocol.diagnosis.findings import (
 from ftrain.recovery.protocol.diagnosis.links import LinkFault
 
 # Steps and restores have rules of their own, and in the other phases a rank waits for ftrain.
-_PLACES = {
-    Phase.STARTING: "in the script's set-up",
-    Phase.UNTRACKED: "in the script",
-    Phase.DECLARED: "in an evaluation or another declared phase",
-    Phase.SAVING: "while saving",
-    Phase.FINISHED: "after the training loop",
-}
+_SCRIPT_PHASES = (Phase.STARTING, Phase.UNTRACKED, Phase.DECLARED, Phase.SAVING, Phase.FINISHED)
 _INTERVAL_S_MAX = 2.0
 _INTERVALS_MIN = 16  # within a timeout
 _INTERVALS_LATE = 2  # until the first measurement that can show idleness
@@ -85,7 +79,7 @@ class IdleRules:
         suspects = tuple(state.rank for state in idle)
         text = (
             f"{name_ranks(suspects, self._node_of)} {'have' if len(idle) > 1 else 'has'} been idle "
-            f"{_PLACES[first.phase]} for {idle_s:.1f} s, which blocks "
+            f"{PLACES[first.phase]} for {idle_s:.1f} s, which blocks "
             f"{name_ranks(waiting, self._node_of)}"
         )
         place, restart = (first.phase, first.step), at_most_s >= config.user_stall_s
@@ -174,12 +168,15 @@ class IdleRules:
             return
         self._mentioned_s = waited_s
         others = [rank for rank in range(self._world_size) if rank not in waiting]
-        whom = name_ranks(others, self._node_of) if others else "each other"
+        # If all ranks wait, the rule for stalls reports it.
+        if not others:
+            return
         text = (
             f"{name_ranks(waiting, self._node_of)} {'have' if len(waiting) > 1 else 'has'} waited "
-            f"{waited_s:.0f} s for {whom}, but nothing proves a hang, so the job continues"
+            f"{waited_s:.0f} s for {name_ranks(others, self._node_of)}, but nothing proves a hang, "
+            "so the job continues"
         )
-        yield LongWait(text, (*list(waiting)[:1], *(others or list(waiting)[1:])[:STACKS_MAX]))
+        yield LongWait(text, (*list(waiting)[:1], *others[:STACKS_MAX]))
 
 
 def _split(ranks: list[QuietRank]) -> tuple[dict[int, float], list[QuietRank]]:
@@ -197,4 +194,6 @@ def _split(ranks: list[QuietRank]) -> tuple[dict[int, float], list[QuietRank]]:
 
 def _may_be_hung(state: QuietRank) -> bool:
     # A restart does not help a rank whose checkpoint's file system has stalled.
-    return state.phase in _PLACES and not (state.phase is Phase.SAVING and state.waits_for_disk)
+    return state.phase in _SCRIPT_PHASES and not (
+        state.phase is Phase.SAVING and state.waits_for_disk
+    )

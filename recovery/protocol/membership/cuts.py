@@ -1,8 +1,9 @@
 """Finds the cut links that keep a generation from starting.
 
 A node that needs other nodes' snapshots reports the snapshot managers that don't answer it, until
-its ranks train.  Such a link is **suspect** if the coordinator still hears both nodes.  It is
-**cut** once it has been suspect for :data:`CUT_S`, in which the node's restore has not advanced.
+its ranks train.  So does a node whose link diagnosis has named as the cause of a hang.  Such a link
+is **suspect** if the coordinator still hears both nodes.  It is **cut** once it has been suspect
+for :data:`CUT_S`, in which the node's restore has not advanced.
 
 ``rules/links.py`` acts on them.  Nothing is persisted: a new coordinator measures again.
 """

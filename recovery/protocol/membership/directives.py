@@ -90,7 +90,7 @@ def directive_of(
         order = Order.PAUSE if hard.stop_step < 0 else Order.STOP_AT
         park = Park.MOVE if hard.leaving else Park.NO  # the script must not take a swap for its end
         return Directive(hard.epoch, order, stop_step=hard.stop_step, reason=reason, park=park)
-    if phase in (Phase.SAVING, Phase.RUNNING) and flush is not None:
+    if phase in (Phase.SAVING, Phase.STARTING, Phase.RUNNING) and flush is not None:
         # What is to be written may wait for managers that do not know of each other yet.
         return Directive(
             hard.epoch,

@@ -152,6 +152,19 @@ class Handover:
 
 
 @dataclass(frozen=True, slots=True)
+class ReportStall:
+    """Tell the user of a stall, with the script lines of some ranks.  It has no answer."""
+
+    epoch: int
+    what: str
+    then: str  # what the job does now
+    stacks_of: tuple[tuple[int, int], ...]  # ranks, with their nodes
+    step: int
+    stalled_s: float
+    notify: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Discard:
     """Delete the files of failed checkpoints up to this fence and step.  It has no answer."""
 

@@ -85,12 +85,14 @@ from ftrain.recovery.protocol.membership.rules.kept_ranks import KeptRanks
 from ftrain.recovery.protocol.membership.rules.last_save import LastSave
 from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.rules.memory import MemoryRules
+from ftrain.recovery.protocol.membership.rules.overdue import OverdueSaves
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
 from ftrain.recovery.protocol.membership.rules.placement import Placement
 from ftrain.recovery.protocol.membership.rules.replays import Replays
 from ftrain.recovery.protocol.membership.rules.resets import Resets
 from ftrain.recovery.protocol.membership.rules.resizing import Resizing
 from ftrain.recovery.protocol.membership.rules.size_trials import SizeTrials
+from ftrain.recovery.protocol.membership.rules.stalls import StallPolicy, Stalls
 from ftrain.recovery.protocol.membership.rules.stops import Stops
 from ftrain.recovery.protocol.membership.rules.swaps import Swaps, pauses_to_swap
 from ftrain.recovery.protocol.membership.sizing import SizePolicy
@@ -137,6 +139,7 @@ class Membership:
         tick_s: float = 0.05,
         stepped_down: StepDown | None = None,
         sizing: SizePolicy | None = None,
+        stalls: StallPolicy | None = None,
     ) -> None:
         state = MembershipHard.of_launch(hard, launch)
         if state is not hard:
@@ -155,7 +158,9 @@ class Membership:
         self._clock = PauseClock(grace_ticks, tick_s)
         self._retry = RetryDelay()
         self._resend_ticks = resend_ticks
-        self._make_rules(max_restarts, spares, drain_ticks, replays, sizing)
+        self._make_rules(
+            max_restarts, spares, drain_ticks, replays, sizing, stalls or StallPolicy()
+        )
         self._phase = Phase.RECOVERING if state.formation else Phase.GATHERING
         if state.ended >= 0:
             self._phase = Phase.FINISHED
@@ -168,12 +173,14 @@ class Membership:
         drain_ticks: int,
         replays: ReplayRules | None,
         sizing: SizePolicy | None,
+        stalls: StallPolicy,
     ) -> None:
         """Give each rule the state and the earlier rules that it needs, but not this machine."""
         job = (self._journal, self._nodes)
         final = self._final
         in_place = self._in_place
         elastic = sizing is not None
+        tick_s = self._clock.tick_s
         self._checkpoints = Checkpoints(*job, self._commit, final, self._retry)
         self._handovers = Handovers(*job, self._checkpoints, final, self._retry)
         self._last_save = LastSave(*job, self._checkpoints, self._handovers, final, self._retry)
@@ -184,7 +191,9 @@ class Membership:
         self._kept_ranks = KeptRanks(*job, in_place)
         self._placement = Placement(*job, in_place)
         self._memory = MemoryRules(*job, self._checkpoints, self._handovers)
-        self._links = Links(*job, self._handovers, self._clock.tick_s)
+        self._links = Links(*job, self._handovers, tick_s)
+        self._overdue = OverdueSaves(*job, self._checkpoints, final, tick_s)
+        self._stalls = Stalls(*job, self._links, self._overdue, stalls, tick_s)
         self._resets = Resets(self._nodes)
         self._replays = Replays(*job, replays)
         self._failures = Failures(
@@ -192,7 +201,9 @@ class Membership:
         )
         self._resizing = Resizing(*job, self._handovers, self._placement, in_place, sizing)
         self._size_trials = SizeTrials(*job, elastic=elastic)
-        self._status = Status(*job, self._checkpoints, self._stops, self._pauses, self._links)
+        self._status = Status(
+            *job, self._checkpoints, self._stops, self._pauses, self._links, self._stalls
+        )
         self._director = Director(*job, in_place, self._checkpoints, final, self._resend_ticks)
 
     @property
@@ -250,8 +261,10 @@ class Membership:
 
     def ready(self) -> Ready[MembershipHard]:
         """What has to be done now."""
-        # A stop's last checkpoint is written while the ranks still exit.
-        saves = self._phase is Phase.PAUSING and self._last_save.saves_during_exits
+        # In a pause, a checkpoint is written while a stop's ranks still exit, or ranks stall.
+        saves = self._phase is Phase.PAUSING and (
+            self._last_save.saves_during_exits or self._overdue.saves_during_pause
+        )
         messages = self._director.due(Phase.SAVING if saves else self._phase, self.reason)
         if self.hard.quarantine is not self._nodes.quarantine.state:
             self._journal.update(quarantine=self._nodes.quarantine.state)
@@ -277,6 +290,8 @@ class Membership:
             self._apply(*self._placement.tick())
         self._apply(self._drains.tick(self._phase))
         self._apply(self._links.tick(self._phase))
+        self._apply(*self._stalls.tick(self._phase))
+        self._overdue.tick(self._phase, stalled=self._stalls.stalled)
         self._advance()
 
     def receive(self, message: object) -> None:
@@ -504,8 +519,9 @@ class Membership:
         elif all(map(self._nodes.has_started, self.member_reports())):
             self._enter(Event.ALL_RUN, f"generation {self.hard.epoch} runs")
         elif self.hard.stop_cause:
-            self._enter(Event.STOP_ASKED, f"stopping before a step: {self.hard.stop_cause}")
+            self._apply(self._stops.during_start())
         else:
+            self._overdue.follow_start()
             self._apply(self._kept_ranks.check_start() or self._links.check_start())
 
     def _running(self) -> None:

@@ -39,6 +39,7 @@ from ftrain.comms.protocol.messages import (
     MemoryLevel,
     NodeMemory,
     NodeReport,
+    NodeStall,
     NodeState,
     Order,
     Phases,
@@ -191,6 +192,8 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "protection": ProtectionCost(),
         "updates": Updates(),
         "transfers": (),
+        "left_loop": False,
+        "stall": None,
     }
 )
 _AT_WORK = (Phase.STARTING, Phase.RUNNING)
@@ -683,6 +686,15 @@ class NodeMember:
         """The ranks' newest update."""
         if self._phase not in _AT_REST:
             self._tell(updates=updates)
+
+    def stalled(self, stall: NodeStall | None, *, left_loop: bool) -> None:
+        """Whether the ranks have ended no step for long, and whether all are past their loop."""
+        if self._phase in _AT_WORK:
+            self._tell(stall=stall, left_loop=left_loop)
+
+    def cut_off(self, addresses: Sequence[str]) -> None:
+        """Diagnosis has found the links to these snapshot managers' nodes cut."""
+        self.probed(sorted({*self._report.unreachable, *addresses}))
 
     def transferring(self, transfers: tuple[Transfer, ...]) -> None:
         """The long transfers that are under way."""

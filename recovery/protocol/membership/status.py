@@ -14,6 +14,7 @@ from ftrain.recovery.protocol.membership.roster import name_nodes
 from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
 from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
+from ftrain.recovery.protocol.membership.rules.stalls import Stalls
 from ftrain.recovery.protocol.membership.rules.stops import Stops
 from ftrain.recovery.protocol.membership.transitions import Phase
 
@@ -32,6 +33,7 @@ class Status:
         stops: Stops,
         pauses: Pauses,
         links: Links,
+        stalls: Stalls,
     ) -> None:
         self.reason = ""
         self.awaited: Awaited | None = None
@@ -41,6 +43,7 @@ class Status:
         self._stops = stops
         self._pauses = pauses
         self._links = links
+        self._stalls = stalls
 
     def explain(self, phase: Phase, reason: str) -> None:
         """Announce ``reason`` if it is new."""
@@ -64,6 +67,8 @@ class Status:
             yield Wait("nodes", awaited.what, left_s, awaited.key, routine=first_start)
         if wait := self._phase_wait(phase, tick_s, parking=parking):
             yield wait
+        if stall := self._stalls.wait():
+            yield stall
 
     def _phase_wait(self, phase: Phase, tick_s: float, *, parking: bool) -> Wait | None:
         if phase in (Phase.STOPPING, Phase.GATHERING):

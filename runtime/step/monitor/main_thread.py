@@ -28,9 +28,12 @@ _RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
 def start_sampling(context: RankContext) -> None:
     """Sample the calling thread until the process ends, and write its stack on request."""
     config, fd = context.config.detection, context.telemetry_fd
-    if fd < 0 or context.formation.world_size < 2 or not (config.enabled and config.diagnosis):
+    if fd < 0 or not (config.enabled and config.diagnosis):
         return
     faulthandler.register(STACK_FILE_SIGNAL, file=fd, all_threads=False)
+    # The samples tell which ranks wait for others.
+    if context.formation.world_size < 2:
+        return
     interval_s = max(config.poll_s, idle_interval_s(config)) / 2
     # Unknown to `threading`, because some scripts join every thread that it lists.
     _thread.start_new_thread(_run, (TelemetryPage(fd), _thread.get_ident(), interval_s))

@@ -10,7 +10,8 @@ calls it in the method of the phase that it concerns, or in ``tick`` if it has a
 - ``failures.py``: whether a failure restarts the ranks, replaces a node or ends the job.
 - ``replays.py``: steps that failed because of their numbers or their batch.
 - ``resets.py``: nodes whose GPUs need a reset.
-- ``links.py``: new members that can't reach the snapshots that they need.
+- ``links.py``: members that can't reach a node that they need.
+- ``stalls.py``: ranks that show no progress, although no rule finds a hang.
 - ``memory.py``: snapshots that have to give their memory back.
 - ``kept_ranks.py``: parked and warm ranks that can't be used after all.
 - ``placement.py``: which nodes the next generation gets, and how long it waits for them.
@@ -21,6 +22,7 @@ calls it in the method of the phase that it concerns, or in ``tick`` if it has a
 - ``size_trials.py``: whether a new size works, and the return to the last one that did.
 - ``stops.py``: stop requests, their grace period, and the timeout for killed ranks.
 - ``checkpoints.py``: which snapshot is checkpointed when, and what follows a failed attempt.
+- ``overdue.py``: checkpoints that are due while the ranks end no step.
 - ``handovers.py``: checkpoints that the nodes write while no rank runs.
 - ``last_save.py``: the checkpoint with which the job ends, and its exit code.
 """

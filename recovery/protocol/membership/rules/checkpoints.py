@@ -147,6 +147,15 @@ class Checkpoints:
         self.aim_at(newest, self.commit.margin)
         return True
 
+    def save_instead(self, version: VersionId) -> bool:
+        """Checkpoint ``version`` in place of a coming step.  A later step's request stays open."""
+        if self.publishing or self._retry.running or self.commit.awaited is not None:
+            return False
+        self.commit.abort()
+        self.commit.begin(version, requested=False)
+        self.aim_at(version, self.commit.margin)
+        return True
+
     def save_next(self, phase: Phase) -> bool:
         """Checkpoint a step after the one that the ranks have reached, if that can begin now."""
         if not self._can_begin(phase, kept=True):

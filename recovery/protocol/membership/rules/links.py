@@ -1,4 +1,4 @@
-"""Decides what follows when a new member can't reach a node whose snapshots it needs.
+"""Decides what follows when a member can't reach a node whose snapshots or ranks it needs.
 
 The member gives way to another spare.  Without one, a handover brings it the state.  If its ranks
 fail then too, the job waits.  ``cuts.py`` finds such links.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from ftrain.comms.protocol.messages import NodeState
 from ftrain.recovery.protocol.membership.decisions import End, Enter, GiveUp
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
@@ -12,7 +13,10 @@ from ftrain.recovery.protocol.membership.phase_waits import STOP_TIMEOUT_KEY
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED
 from ftrain.recovery.protocol.membership.roster import is_at_rest
 from ftrain.recovery.protocol.membership.saving import FinalSave
-from ftrain.recovery.protocol.membership.transitions import Phase
+from ftrain.recovery.protocol.membership.transitions import Event, Phase
+
+# A first step that has just ended is reported within this time.
+_REPORT_S = 1.0
 
 
 class Stops:
@@ -38,6 +42,18 @@ class Stops:
             self._clock.stop_ticks = self._nodes.drains.waited(self._nodes.members)
         return None
 
+    def during_start(self) -> Enter | None:
+        """Stop ranks that are starting, unless their first step is ending: then they can pause."""
+        clock = self._clock
+        reports = self._nodes.member_reports()
+        restored = all(report.updates.step_offset is not None for report in reports)
+        may_have_stepped = restored and clock.stop_ticks * clock.tick_s < _REPORT_S
+        stepped = any(report.state is NodeState.RUNNING for report in reports)
+        has_time = clock.for_stop(reports, self._nodes.committed.newest) > 0
+        if has_time and (stepped or may_have_stepped):
+            return None
+        return Enter(Event.STOP_ASKED, f"stopping before a step: {self._journal.hard.stop_cause}")
+
     def give_up(self, decision: GiveUp) -> Enter | End | None:
         """Have the job end once its newest snapshot is saved, or at once if it saves none."""
         if not self._final.enabled:
@@ -56,7 +72,7 @@ class Stops:
     def tick(self, phase: Phase) -> End | None:
         """Run the grace period.  A job that has given up has one only after a stop request."""
         hard = self._journal.hard
-        ending = phase is Phase.PAUSING or (hard.giving_up and hard.ended < 0)
+        ending = phase in (Phase.STARTING, Phase.PAUSING) or (hard.giving_up and hard.ended < 0)
         if not (ending and hard.stop_cause):
             return None
         self._clock.stop_ticks += 1
