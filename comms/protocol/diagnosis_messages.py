@@ -221,7 +221,8 @@ class RestartOrder:
 
     epoch: int
     failures: tuple[RankFailure, ...]
-    unreachable: tuple[str, ...] = ()  # the snapshot managers of nodes behind a cut link
+    # For each node behind a cut link: the addresses of its snapshot manager and of its probe.
+    cut_off: tuple[tuple[str, str], ...] = ()
 
 
 NCCL_RETRIES_FOR_EVER = 2**31 - 1  # as a retry time

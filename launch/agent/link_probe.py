@@ -59,6 +59,10 @@ class LinkProbe:
         found = tuple((node, delay) for node, delay in delays if delay is not None)
         return ProbeResult(self._node, order.epoch, order.round, found, lag_s, factor)
 
+    async def is_cut(self, address: str) -> bool:
+        """Whether no data gets through to the probe at ``address``."""
+        return await self._measure(address, 1) == CUT
+
     async def _measure(self, address: str, factor: int) -> float | None:
         """Seconds for ``PROBE_BYTES``; None if the peer refuses, which says nothing of the link."""
         began_s = time.monotonic()

@@ -115,7 +115,9 @@ class Agent:
             on_no_server=lambda why: self._fail(CannotStartError(why)),
         )
         self._hardware = self._open_hardware()
-        self._sources = SourceProbe(job, self._machine, self._driver.pump)
+        self._sources = SourceProbe(
+            job, self._machine, self._driver.pump, self._ranks.monitor.is_still_cut
+        )
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots

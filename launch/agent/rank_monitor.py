@@ -59,7 +59,9 @@ class RankMonitor:
         self._cut_off = cut_off
         self._group: RankGroup | None = None
         self._observer: Observer | None = None
+        # It outlives the ranks, since the job may wait without any for a cut link to return.
         self._probe: LinkProbe | None = None
+        self._cut_links: dict[str, str] = {}  # the peers' probes, by their managers' addresses
         self._findings: list[RankFailure] = []  # held back for the coordinator's verdict
         self._restarting = False
         self._was_stalled = False  # then the coordinator has to learn that it is over
@@ -95,7 +97,7 @@ class RankMonitor:
         for rank in group.ranks:
             with suppress(ProcessLookupError):  # its end is reported anyway
                 self._observer.add(rank.rank, rank.pid, rank.page)
-        if self._config.diagnosis and several:
+        if self._config.diagnosis and several and self._probe is None:
             with suppress(UsageError):  # without a port, this node's links are not measured
                 self._probe = LinkProbe(self._job, self._node)
 
@@ -106,13 +108,26 @@ class RankMonitor:
             self._report(final=True)
             self._ended_waits = self._observer.ended_waits.known
             self._observer.close()
-        if self._probe is not None:
-            self._probe.close()
         for task in self._tasks:
             task.cancel()
-        self._group = self._observer = self._probe = None
+        self._group = self._observer = None
         self._findings, self._restarting = [], False
         self._steps_done_at_stall = math.inf
+
+    def close(self) -> None:
+        """Also stop answering probes."""
+        self.end()
+        if self._probe is not None:
+            self._probe.close()
+
+    async def is_still_cut(self, manager: str) -> bool:
+        """Measure the link to that manager's node again, if diagnosis has found it cut."""
+        if self._probe is None or manager not in self._cut_links:
+            return False
+        if await self._probe.is_cut(self._cut_links[manager]):
+            return True
+        del self._cut_links[manager]
+        return False
 
     def boundaries(self, step: int, collectives: Mapping[int, int]) -> None:
         """How many collectives ranks of all nodes had enqueued at boundary ``step``."""
@@ -211,8 +226,9 @@ class RankMonitor:
             return
         if isinstance(message, RestartOrder):
             self._restart(group, message.failures)
-            if message.unreachable:
-                self._cut_off(message.unreachable)
+            if message.cut_off:
+                self._cut_links.update(message.cut_off)
+                self._cut_off(tuple(manager for manager, _ in message.cut_off))
             return
         if isinstance(message, KnownWaits):
             if self._observer is not None:

@@ -188,7 +188,7 @@ class RankRunner:
     def close(self) -> None:
         """Drain the output and free the telemetry pages, once the ranks are dead."""
         self._killing = True  # pending timers must not read the pages any more
-        self.monitor.end()
+        self.monitor.close()
         for task in (self._freeing, self._freeing_lost):
             if task is not None:
                 task.cancel()

@@ -8,7 +8,7 @@ before they ask for anything.  The coordinator decides what follows
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
@@ -21,14 +21,24 @@ _ANSWER_S = 3.0
 
 
 class SourceProbe:
-    """Connects to each of :meth:`NodeMember.sources_to_probe`; ``pump`` sends the report."""
+    """Connects to each of :meth:`NodeMember.sources_to_probe`; ``pump`` sends the report.
 
-    def __init__(self, job: JobSpec, machine: NodeMember, pump: Callable[[], None]) -> None:
+    ``is_still_cut`` repeats diagnosis' measurement, since a cut link may let a handshake through.
+    """
+
+    def __init__(
+        self,
+        job: JobSpec,
+        machine: NodeMember,
+        pump: Callable[[], None],
+        is_still_cut: Callable[[str], Awaitable[bool]],
+    ) -> None:
         report = machine.report
         self._identity = Identity(job.run_id, "agent", report.node, report.incarnation)
         self._secret = bytes.fromhex(job.secret)
         self._machine = machine
         self._pump = pump
+        self._is_still_cut = is_still_cut
         self._due = asyncio.Event()
 
     def probe_now(self) -> None:
@@ -57,4 +67,4 @@ class SourceProbe:
         except FtrainError:
             return False
         channel.close()
-        return True
+        return not await self._is_still_cut(address)

@@ -207,8 +207,10 @@ def test_a_long_wait_without_an_idle_rank_is_mentioned_less_and_less_often():
     job.run(50, IN_BARRIER, HONEST["has declared its wait"], step=1)
     job.run(2, IN_BARRIER, HONEST["computes"], step=1)
     job.run(50, IN_BARRIER, IN_BARRIER, step=2)
+    assert job.mentions == []  # if all ranks wait, the rule for stalls reports it
+    job.run(50, IN_BARRIER, HONEST["computes"], step=3)
     [(_, mention)] = job.mentions
-    assert ("for each other" in mention.text, mention.stacks_of) == (True, (0, 1))
+    assert mention.stacks_of == (0, 1)
 
 
 def test_any_work_starts_the_timeout_again():

@@ -65,7 +65,7 @@ class JobDiagnosis(JobFeature):
         swap: asks for a node's replacement by a spare; returns why not, or "".
         repair: is told whether the replicas are equal; None: corruption is only reported.
         hardware: the current findings about some nodes' GPUs and ports.
-        addresses: those of some nodes' snapshot managers.
+        manager_of: the address of a node's snapshot manager, or "".
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class JobDiagnosis(JobFeature):
         swap: Callable[[int, int, str], str],
         repair: ReplicaRepair | None = None,
         hardware: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
-        addresses: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
+        manager_of: Callable[[int], str] = lambda node: "",
     ) -> None:
         self._config = job.config.detection
         self._send = send
@@ -89,7 +89,7 @@ class JobDiagnosis(JobFeature):
         self._tell = tell
         self._repair = repair
         self._hardware = hardware
-        self._addresses = addresses
+        self._manager_of = manager_of
         self._rules = DiagnosisRules(self._config)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
@@ -113,7 +113,7 @@ class JobDiagnosis(JobFeature):
             swap=lambda *request: diagnosis._request_swap(*request),
             repair=job.features[ReplicaRepair],
             hardware=job.features[JobHardware].of_nodes,
-            addresses=lambda nodes: diagnosis._addresses_of(nodes),
+            manager_of=partial(_manager_address, job),
         )
         return diagnosis
 
@@ -221,12 +221,9 @@ class JobDiagnosis(JobFeature):
             own = tuple(one for one in found.failures if node_of(one.rank) == node)
             links = [link for link in found.links if node in link and node == max(nodes)]
             peers = {end for link in links for end in link} - {node}
-            self._restarts[node] = RestartOrder(epoch, own, self._addresses(peers))
+            cut_off = tuple((self._manager_of(n), self._rules.probe_address(n)) for n in peers)
+            self._restarts[node] = RestartOrder(epoch, own, tuple(filter(all, cut_off)))
             self._send(node, self._restarts[node])
-
-    def _addresses_of(self, nodes: Collection[int]) -> tuple[str, ...]:
-        reports = self._job.machine.member_reports()
-        return tuple(r.smp_address for r in reports if r.node in nodes and r.smp_address)
 
     def _announce(self, epoch: int, found: Diagnosis, action: str, stacks: dict[str, str]) -> None:
         if hardware := self._hardware({*found.nodes, *(n for link in found.links for n in link)}):
@@ -285,6 +282,10 @@ class JobDiagnosis(JobFeature):
         elif (epoch, node) not in self._refused_swaps:
             self._refused_swaps.add((epoch, node))
             self._show(Notice("warning", f"node {node} is not swapped: {why_not}", {}))
+
+
+def _manager_address(job: JobContext, node: int) -> str:
+    return next((report.smp_address for report in job.machine.reports if report.node == node), "")
 
 
 def _terminal_text(found: Diagnosis, action: str) -> str:

@@ -105,6 +105,10 @@ class DiagnosisRules:
         """The node that holds ``rank``, if it has reported."""
         return None if self._generation is None else self._generation.node_of.get(rank)
 
+    def probe_address(self, node: int) -> str:
+        """Where ``node`` answers probes of its links; "" if that is not known."""
+        return "" if self._generation is None else self._generation.probe_address(node)
+
     def receive(self, now_s: float, message: TelemetryReport | ProbeResult) -> list[Output]:
         """Take one message of an agent."""
         outputs: list[Output] = []
@@ -160,6 +164,9 @@ class _Generation:
         # A communication hang, until ranks complete a step again.
         self._open_hang: Diagnosis | None = previous._open_hang if previous else None
         self._set_up_probed_s = -math.inf
+
+    def probe_address(self, node: int) -> str:
+        return self._reports[node][1].probe_address if node in self._reports else ""
 
     def receive(self, now_s: float, message: TelemetryReport | ProbeResult) -> Iterator[Output]:
         if isinstance(message, ProbeResult):

@@ -15,7 +15,8 @@ def allow_idle() -> Iterator[None]:
     """Declare that this rank may be idle for any time, also while other ranks wait for it.
 
     Use it around a wait for something outside the job, such as a remote evaluation.  It needs no
-    Session, and has no effect without ``ftrain launch``.
+    Session, and has no effect without ``ftrain launch``.  A long wait is still notified once, but
+    ``detection.stall_timeout_s`` does not end it.
     """
     context = launch_context() if rank_process.launcher() is not None else None
     with contextlib.closing(TelemetryPage(context.telemetry_fd if context else -1)) as page:
