@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import pytest
 import torch
 from diagnosed_job import SOURCE, events, undisturbed_weight
-from launching import FTRAIN, launched, wait_for
+from launching import FTRAIN, INTERVAL, launched, wait_for
 from test_node_namespaces import hosts as hosts
 
 from ftrain.comms.monitoring.events import read_events
@@ -21,10 +21,10 @@ from ftrain.launch.cli import commands
 HANG = "detection.hang_s=2"
 
 
-def job(folder, steps, *tokens, bugs=(), checks=None, **settings):
+def job(folder, steps, *tokens, bugs=(), checks=None, lapses=(), **settings):
     settings |= {"steps": steps, "bugs": dict(bugs)}
     (folder / "settings.json").write_text(json.dumps(settings))
-    return launched(folder, SOURCE, *tokens, checks=checks)
+    return launched(folder, SOURCE, *tokens, checks=checks, lapses=lapses)
 
 
 def schedule(*faults):
@@ -150,15 +150,17 @@ def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
 def test_mismatches_and_a_cut_link_are_shown_as_they_are_logged(tmp_path, capsys):
     bugs = {14: "mismatch_in_an_evaluation", 29: "skip"}
     tokens = "--local-nodes=2", HANG, "detection.digest_every_steps=1"
-    with job(tmp_path, 10**6, *tokens, "launch.replace_timeout_s=1", bugs=bugs) as launch:
+    # Ranks that hang in a step can't save the steps since their snapshot.
+    tokens += ("launch.replace_timeout_s=1",)
+    with job(tmp_path, 10**6, *tokens, bugs=bugs, lapses=("final",)) as launch:
         wait_for(lambda: len(events(launch.run_dir, "incident")) == 2, 120)
         train_on(launch.run_dir, 14)
         with injected(launch, "kind=cut_link", "node=1", "peer=0", "direction=both"):
             wait_for(lambda: "Training needs the link to return" in launch.shown, 120)
             assert launch.wait(120) == 75
     assert "stopped (node 1 can't reach node 0, and no spare came" in launch.shown
-    assert events(launch.run_dir, "published")[-1]["version"]["step"] > 29
     different, skipped, cut = found = hangs(launch.run_dir)[:3]
+    assert events(launch.run_dir, "published")[-1]["version"]["step"] >= cut["step"] - INTERVAL
     assert "called barrier where rank 1 called broadcast of 16 bytes" in different["text"]
     assert skipped["syndrome"] == "mismatched_collectives"
     assert (skipped["ranks"], skipped["step"]) == ([1], 29)

@@ -108,6 +108,6 @@ class Links:
         link.announced = True
         then = "the job keeps the newest snapshot, and waits for the link or a spare"
         if self._handovers.enabled:
-            then = "the other nodes save the newest snapshot, and the ranks start from there"
+            then = "the job saves the newest snapshot, and starts the ranks from there"
         text = f"{link} for {CUT_S:g} s, and {refusal}: {then}. Check the network between them"
         self._journal.say("warning", text)
