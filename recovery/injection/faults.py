@@ -467,7 +467,8 @@ def _slow_down(page: TelemetryPage, kind: FaultKind, step: int, phase: Phase) ->
 
 def fire_in_rank(kind: FaultKind, argument: int = 0) -> None:
     """Commit ``kind`` on this very process, now; ``argument`` as in ``Word.FAULT_ARG``."""
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # no core of many GB
+    # No core file of many GB.  The hard limit stays, since a process that lives on can't raise it.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     if kind in (FaultKind.SIGKILL, FaultKind.SIGSTOP):
         os.kill(os.getpid(), signal.Signals[kind.name])
     elif kind is FaultKind.SEGFAULT:
