@@ -41,6 +41,7 @@ class FlushRound:
         self.full_copies = full_copies
         self.age_ticks = 0
         self.ended_ticks = 0  # since the ranks ended
+        self.writing = False  # a node has written bytes
         self._reached = -1
         self._progress: dict[int, tuple[int, int]] = {}  # by node: incarnation, flush_progress
         self._tally = Tally(nodes)
@@ -65,6 +66,7 @@ class FlushRound:
         progress = report.incarnation, report.flush_progress
         if self._progress.setdefault(report.node, progress) != progress:
             self._progress[report.node], self.age_ticks = progress, 0
+            self.writing = True
         if (report.flush, report.fence) != (self.target, self.fence):
             return
         if report.flush_attempt != self.attempt:

@@ -45,12 +45,14 @@ from ftrain.recovery.protocol.membership.rules.kept_ranks import KeptRanks
 from ftrain.recovery.protocol.membership.rules.last_save import LastSave
 from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.rules.memory import MemoryRules
+from ftrain.recovery.protocol.membership.rules.overdue import OverdueSaves
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
 from ftrain.recovery.protocol.membership.rules.placement import Placement
 from ftrain.recovery.protocol.membership.rules.replays import Replays
 from ftrain.recovery.protocol.membership.rules.resets import Resets
 from ftrain.recovery.protocol.membership.rules.resizing import Resizing
 from ftrain.recovery.protocol.membership.rules.size_trials import SizeTrials
+from ftrain.recovery.protocol.membership.rules.stalls import StallPolicy, Stalls
 from ftrain.recovery.protocol.membership.rules.stops import Stops
 from ftrain.recovery.protocol.membership.rules.swaps import Swaps
 from ftrain.recovery.protocol.membership.saving import FinalSave
@@ -140,7 +142,9 @@ def test_members_and_spares_get_their_own_directives_once():
 def test_the_status_announces_a_reason_once_and_shows_the_wait():
     parts = Parts()
     parts.stop_ranks()
-    status = Status(*parts.job, parts.checkpoints, parts.stops, parts.pauses, parts.links)
+    overdue = OverdueSaves(*parts.job, parts.checkpoints, parts.final, 0.05)
+    stalls = Stalls(*parts.job, parts.links, overdue, StallPolicy(), 0.05)
+    status = Status(*parts.job, parts.checkpoints, parts.stops, parts.pauses, parts.links, stalls)
     for _ in range(2):
         status.stay(Phase.GATHERING, d.Stay.for_nodes("node 7", 8, "key"))
     assert parts.said() == ["waiting for node 7"]

@@ -99,6 +99,15 @@ def test_a_snapshot_in_progress_is_waited_for():
     assert ordered(job).step == 30
 
 
+def test_ranks_that_write_a_checkpoint_themselves_are_not_interrupted():
+    job, _ = trained(snapshot=20)
+    job.machine.checkpoint_due()
+    for written in range(30):
+        job.say(flush_progress=written)
+        job.tick()
+    assert ordered(job).step == 32
+
+
 def test_a_step_that_is_not_due_yet_is_not_written_early():
     job, _ = trained()
     job.machine.request_flush(100)

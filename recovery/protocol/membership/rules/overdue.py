@@ -78,7 +78,8 @@ class OverdueSaves:
             return
         attempt = self._checkpoints.commit.round
         if attempt is not None:
-            if attempt.target.step <= nodes.kept_step:
+            # Ranks that write the checkpoint themselves have no snapshot of its step.
+            if attempt.target.step <= nodes.kept_step or attempt.writing:
                 return
             # The nodes are not late: they have nothing to write yet.
             attempt.age_ticks = 0
