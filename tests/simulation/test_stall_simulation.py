@@ -155,9 +155,8 @@ class HasNoDeadline(Stalls):
 
 @as_part("_stops")
 class KillsStartingRanks(Stops):
-    def during_start(self):
-        self._clock.stop_ticks = self._clock.grace_ticks // 2
-        return super().during_start()
+    def during_start(self, *, cut_off):
+        return super().during_start(cut_off=True)
 
 
 @pytest.mark.parametrize("name", SCENARIOS)

@@ -519,7 +519,7 @@ class Membership:
         elif all(map(self._nodes.has_started, self.member_reports())):
             self._enter(Event.ALL_RUN, f"generation {self.hard.epoch} runs")
         elif self.hard.stop_cause:
-            self._apply(self._stops.during_start())
+            self._apply(self._stops.during_start(cut_off=self._links.suspect() is not None))
         else:
             self._overdue.follow_start()
             self._apply(self._kept_ranks.check_start() or self._links.check_start())

@@ -42,15 +42,18 @@ class Stops:
             self._clock.stop_ticks = self._nodes.drains.waited(self._nodes.members)
         return None
 
-    def during_start(self) -> Enter | None:
-        """Stop ranks that are starting, unless their first step is ending: then they can pause."""
+    def during_start(self, *, cut_off: bool) -> Enter | None:
+        """Stop ranks that are starting, unless their first step is ending: then they can pause.
+
+        ``cut_off``: a link keeps that step from ending.
+        """
         clock = self._clock
         reports = self._nodes.member_reports()
         restored = all(report.updates.step_offset is not None for report in reports)
         may_have_stepped = restored and clock.stop_ticks * clock.tick_s < _REPORT_S
         stepped = any(report.state is NodeState.RUNNING for report in reports)
         has_time = clock.for_stop(reports, self._nodes.committed.newest) > 0
-        if has_time and (stepped or may_have_stepped):
+        if has_time and not cut_off and (stepped or may_have_stepped):
             return None
         return Enter(Event.STOP_ASKED, f"stopping before a step: {self._journal.hard.stop_cause}")
 
