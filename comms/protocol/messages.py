@@ -260,6 +260,7 @@ class RankFailure:
     # kind=exit: the exception that the script had caught, or its message.  No decision reads it.
     error: str = ""
     request: StartRequest | None = None  # kind=new_start
+    samples: str = ""  # of a map-style dataset, whose loading has raised the error, in words
 
 
 @dataclass(frozen=True, slots=True)

@@ -502,6 +502,7 @@ class RankGroup:
             error.step,
             origin=error.origin,
             update=error.update,
+            samples=error.samples,
             restarts_max=error.restarts_max,
             error=caught,
             request=error.request,

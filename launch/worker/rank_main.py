@@ -57,7 +57,7 @@ from ftrain.launch.worker.start_errors import (
 )
 from ftrain.launch.worker.warm_up import warm_up
 from ftrain.runtime import entry
-from ftrain.runtime.base.failures import causes, cuda_error, record_errors
+from ftrain.runtime.base.failures import causes, cuda_error, failed_samples, record_errors
 from ftrain.runtime.base.notices import show_python_warnings_once
 from ftrain.runtime.extensions.trackers.hooks import follow_trackers
 from ftrain.runtime.step.monitor.allow_idle import allow_idle
@@ -254,6 +254,7 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         step, update = entry.failed_update(None if kind == "exception" else step)
     more = {"step": step, "origin": origin, "update": msgspec.to_builtins(update)}
     if kind == "exception":
+        more["samples"] = failed_samples(error)
         more["restarts"] = restarts_worth_trying(error)
     elif isinstance(error, NewStartError):
         more["request"] = msgspec.to_builtins(error.request)
@@ -270,7 +271,7 @@ def _describe_exit(ended: SystemExit, error_file: str) -> None:
     elif caught := [one for one in causes(ended) if not _is_exit(one)]:
         error = caught[0]
         text = "".join(traceback.format_exception(error))
-        _write_record(error_file, _head(error), "exit", text)
+        _write_record(error_file, _head(error), "exit", text, samples=failed_samples(error))
 
 
 def _is_exit(error: BaseException) -> bool:
@@ -335,6 +336,7 @@ class RankError:
     update: FailedUpdate | None = None  # likewise
     restarts_max: int | None = None  # likewise
     request: StartRequest | None = None  # likewise
+    samples: str = ""  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -356,6 +358,7 @@ def read_error_file(path: str) -> RankError:
             msgspec.convert(extra.get("update"), FailedUpdate | None),
             msgspec.convert(extra.get("restarts"), int | None),
             msgspec.convert(extra.get("request"), StartRequest | None),
+            samples=str(extra.get("samples", "")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

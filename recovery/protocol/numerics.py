@@ -122,6 +122,14 @@ class NumericsRules:
         ruling = self._judge(earlier.state, failed, nodes)
         return Ruling(ruling.state, earlier.decisions + ruling.decisions)
 
+    def skipping_would_help(self, failure: RankFailure) -> bool:
+        """Whether ``numerics=skip``, which this job lacks, would leave out the batch that raised."""
+        if self.config.skips_max or failure.kind not in _RAISED:
+            return False
+        skipping = replace(self, config=replace(self.config, enabled=True, skips_max=1))
+        in_skip = failure.update is not None and (failure.update.skipped or failure.update.repeated)
+        return not in_skip and skipping._replays(failure, ReplayState())
+
     def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
         if failure.step < 0 or is_consequence(failure):
             return False
@@ -230,6 +238,8 @@ class NumericsRules:
         samples = update.samples if update is not None else 0
         what = "it" if skip.count == 1 else f"steps {skip.step} to {_end(skip) - 1}"
         text = f"{why}: skipping {what} on all ranks"
+        if failed.failure.samples:
+            text += f", since rank {failed.failure.rank} can't load {failed.failure.samples}"
         return _ruling(
             state, Action.SKIP, failed, text, confirmed=confirmed, skip=skip, samples_lost=samples
         )

@@ -18,6 +18,7 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _last: FtrainError | None = None
 _recording = False
+_SAMPLES = "_ftrain_samples"  # an attribute of an exception
 
 
 def record_errors() -> None:
@@ -75,6 +76,16 @@ def cuda_error(error: BaseException) -> BaseException | None:
     chain = causes(error, stop_at=UsageError)
     found = [one for one in chain if classify_exception(one) is ErrorClass.DEVICE]
     return found[-1] if found else None
+
+
+def note_samples(error: BaseException, samples: str) -> None:
+    """Record that ``error`` came from loading ``samples``.  Its text does not change."""
+    vars(error)[_SAMPLES] = samples
+
+
+def failed_samples(error: BaseException) -> str:
+    """The samples whose loading has led to ``error``, in words; "" if it has another origin."""
+    return next((vars(one)[_SAMPLES] for one in causes(error) if _SAMPLES in vars(one)), "")
 
 
 def causes(error: BaseException, stop_at: type = FtrainError) -> Iterator[BaseException]:

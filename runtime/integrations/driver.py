@@ -249,6 +249,7 @@ class StepDriver:
             lifecycle.warn(notice)
         lifecycle.skips.batches_of = self._batches_of
         lifecycle.skips.batch_samples = lambda: self.position.group_batch() if self.position else 0
+        lifecycle.skips.source = lambda: self.position or lifecycle.run.data
         if self.group is not None:
             self.group.joined(lifecycle)
             self._require_current_state()
@@ -420,6 +421,7 @@ class StepDriver:
                     "may be repeated or left out. To start the data anew, load the weights in a "
                     "new run directory"
                 )
+            self.position.dataset_changed = bool(change)
             self.position.open()
             before_first_step()
             self.saved = None
@@ -502,11 +504,19 @@ class StepDriver:
                 lifecycle.keep_update()
             self.pause()
             raise
+        except Exception:  # the error's report names the batch
+            self._share_position(position)
+            raise
         self.batches += 1
         self._before_pause = None  # a callback has withdrawn its stop
-        if self.group is None:
-            lifecycle.run.data.epoch, lifecycle.run.data.index = position.epoch, position.offset
+        self._share_position(position)
         return batch
+
+    def _share_position(self, position: WrappedPosition) -> None:
+        if self.group is None:
+            data = self.lifecycle.run.data
+            data.epoch = position.epoch
+            data.index = position.offset
 
     def _draw(self) -> Any:
         assert self.position is not None
@@ -552,7 +562,8 @@ class StepDriver:
         earlier = dict(self._earlier_batches)
         if earlier and step < min(earlier):  # as the onset of a lasting spike is
             return max(earlier.values())
-        whole = 0 if self._step_done or self.position is None else self.position.multiple
+        done = self._step_done and self.lifecycle.stage is Stage.IN_STEP
+        whole = 0 if done or self.position is None else self.position.multiple
         return earlier.get(step, max(self.batches, whole))
 
     @property

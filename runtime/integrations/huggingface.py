@@ -102,6 +102,8 @@ class HuggingFaceAdapter:
             if driver.environment.config.recovery.in_place:
                 patches.wrap(trainer.callback_handler, "call_event", self._call_event)
             patches.wrap(trainer, "training_step", self._training_step)
+            if hasattr(trainer, "_track_num_input_tokens"):
+                patches.wrap(trainer, "_track_num_input_tokens", self._track_tokens)
             patches.wrap(trainer, "_evaluate", driver.evaluate)
             patches.wrap(trainer, "evaluate", self._timed_evaluate)
             patches.wrap(trainer, "_save_checkpoint", driver.save)
@@ -407,6 +409,11 @@ class HuggingFaceAdapter:
         self._driver.add_loss(loss)
         return loss
 
+    def _track_tokens(self, track: _Call, *arguments: Any, **named: Any) -> None:
+        """Trainer would warn of a skipped step's empty batch."""
+        if not self._driver.skipping:
+            track(*arguments, **named)
+
     def _get_grad_norm(self, compute: _Call, *arguments: Any, **named: Any) -> Any:
         self._grad_norm = compute(*arguments, **named)
         return self._grad_norm
@@ -501,7 +508,10 @@ class _Draws:
         return self
 
     def __next__(self) -> Any:
-        return self._driver.next_batch()
+        batch = self._driver.next_batch()
+        # Trainer counts a batch's labels with a collective.  One rank may lack its batch in a
+        # skipped step, so none has one.
+        return {} if self._driver.skipping else batch
 
 
 def _completes_steps(trainer: Any) -> bool:

@@ -11,6 +11,7 @@ from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.last_line import last_line, left_behind_note, log_note
+from ftrain.launch.coordinator.remedies import remedy_note
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.records import (
@@ -60,7 +61,9 @@ class LaunchEnd(JobFeature):
         )
         if not code and complete_at(account):
             job.log.steps.keep(text)
-        text += log_note(job.spec, end, job.features[FirstCause].newest_failures)
+        failures = job.features[FirstCause].newest_failures
+        text += remedy_note(job.spec.config, end, failures)
+        text += log_note(job.spec, end, failures)
         text += left_behind_note(job.log.summary)
         summary = self._summary()
         if code != EXIT_FORCED and (lost := await job.directories.end_text(hard.durable)):

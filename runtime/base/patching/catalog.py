@@ -110,9 +110,12 @@ DATA_LOADER = Feature(
         *_each("torch.utils.data:", "DataLoader._get_iterator DataLoader#_iterator"),
         "torch.utils.data:_DatasetKind.create_fetcher",
         "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter#_worker_init_fn",
+        "torch.utils.data.dataloader:_SingleProcessDataLoaderIter#_dataset_fetcher",
         "torch.utils.data._utils.worker:_generate_state",
+        "torch._utils:ExceptionWrapper.reraise",
     ),
-    changes="In the given loader's workers, `_DatasetKind.create_fetcher`, to seed each batch",
+    changes="In the given loader's workers, `_DatasetKind.create_fetcher`, to seed each batch. "
+    "A map-style loader's `_get_iterator` and its fetcher's `fetch`, to name a sample that raises",
 )
 STATEFUL_LOADER = Feature(
     "resuming a StatefulDataLoader",

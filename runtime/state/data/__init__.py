@@ -21,6 +21,11 @@ DataLoader workers:
 - ``workers.py``: makes the worker processes reproducible.
 - ``worker_signals.py``: keeps them alive when a scheduler signals every process of the job.
 
+Batches that can't be loaded:
+
+- ``failed_samples.py``: finds the sample that a map-style dataset has raised on.
+- ``failed_batches.py``: takes that error from a worker, and through a framework's iterator.
+
 Resizing:
 
 - ``resize.py``: compares the new ranks' data with the old ranks' saved states.

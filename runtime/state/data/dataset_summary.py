@@ -46,6 +46,10 @@ def summarize_datasets(datasets: list[Any]) -> dict[str, Any]:
         return {}
     datasets, sampler = [one for one, _ in found], _Sampler(by_row=False)
     summary = {"samples": sum(size for _, size in found), "digest": sampler.digest(datasets)}
+    # A prepared loader and the one inside it both count, and runs are stored with that sum.
+    distinct = sum({id(one): size for one, size in found}.values())
+    if distinct != summary["samples"]:
+        summary["distinct"] = distinct
     if sampler.found_table:
         summary["rows"] = _Sampler(by_row=True).digest(datasets)
     return summary

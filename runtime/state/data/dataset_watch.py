@@ -60,6 +60,7 @@ class DatasetWatch:
                 f"checkpoint.data_stage={stage + 1}. If the data should be the same, seed whatever "
                 "splits or shuffles it"
             )
+        position.dataset_changed = bool(change)
         position.load(state)
         return True
 
@@ -83,9 +84,12 @@ def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """How two summaries differ, completing "the dataset ..."; empty if no difference is known."""
     if "samples" not in saved or "samples" not in now:
         return ""
+    has = now.get("distinct", now["samples"])
     if saved["samples"] != now["samples"]:
-        return f"has changed: it has {now['samples']} samples, and had {saved['samples']}"
+        # Earlier releases have stored only the sum, in which a dataset counts as often as now.
+        had = saved.get("distinct", saved["samples"] * (has or 1) // (now["samples"] or 1))
+        return f"has changed: it has {has} samples, and had {had}"
     same_rows = "rows" in saved and saved["rows"] == now.get("rows")
     if saved["digest"] != now["digest"] and not same_rows:
-        return f"has changed: its {now['samples']} samples are other ones, or in another order"
+        return f"has changed: its {has} samples are other ones, or in another order"
     return ""

@@ -27,6 +27,7 @@ from torch.utils.data import (
 )
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.state.data.failed_batches import loads_in_process, watching
 from ftrain.runtime.state.data.libraries.huggingface_split import Rest, split_stream
 from ftrain.runtime.state.data.notices import (
     kept_in_workers_notice,
@@ -92,6 +93,7 @@ class DataPosition:
             for name, part in self._parts.parts.items()
             if has_worker_processes(part)
         }
+        self._in_process = [*filter(loads_in_process, self._parts.parts.values())]
         self._seeding = digest([self.seed, self._parts.generators()])  # equal: seeded alike
         self._stretch = Stretch(world_size, 1)
         self._iterator: Iterator[Any] | None = None
@@ -120,6 +122,7 @@ class DataPosition:
         self._remainder: Remainder | None = None
         self._replays_previous = False
         self.may_start_at_end = False  # the script has loaded a cursor, maybe of a finished epoch
+        self.dataset_changed = False  # since the loaded state, so a replay gives other batches
         self.idle = False  # this replica group skips the current step, which others train
         if not rank and (notice := library_notice(self._parts)):
             warnings.warn(notice, stacklevel=4)  # where Session is made
@@ -505,6 +508,15 @@ class DataPosition:
         """What the newest batch was, for the step record."""
         return {"epoch": self.epoch, "index": self.index - 1}
 
+    @property
+    def outlives_error(self) -> bool:
+        """After a draw has raised: whether the data could go on with the next batch."""
+        return False
+
+    def pass_failed_batch(self) -> bool:
+        """Count the batch whose loading has just raised; False if the data can't go on."""
+        return False
+
     def _draw(self) -> Any:
         assert self._iterator is not None
         try:
@@ -557,7 +569,7 @@ class DataPosition:
         saved = self._saved or {}
         seeds, epoch = saved.get("workers", {}), 0 if self._old_epoch else self.epoch
         self._parts.seed_libraries(mix(self.seed, self._group, self._place[0]), epoch)
-        with ExitStack() as stack:
+        with watching(self._in_process), ExitStack() as stack:
             for name, workers in () if self._old_stateful else self._workers.items():
                 stack.enter_context(workers.starting(epoch, seeds.get(name, -1)))
                 # Starting workers draws random numbers, which reusing persistent ones does not.
@@ -608,6 +620,7 @@ class DataPosition:
             self._restore_boundary(saved)
         set_random_state(random)
         self._saved = None
+        self.dataset_changed = False
 
     def _restore_boundary(self, saved: dict[str, Any]) -> None:
         """Load what the replay has not reproduced, such as changes that the training loop made."""
@@ -664,7 +677,7 @@ class DataPosition:
             recorded.start()
         elif saved["place"] != self._place or record["consumed"] > count:  # resharded
             recorded.restart(record)
-        elif not recorded.resume(record):
+        elif not (recorded.resume(record) or self.dataset_changed):
             NOTES.append(Note(Severity.POSSIBLE, "the position in the data"))
             warnings.warn(
                 f"rank {self._place[0]} could not reproduce batch {saved['at'] - 1} of epoch "
@@ -824,6 +837,11 @@ class LoaderPosition(DataPosition):
         found = super().ledger()
         found["digest"] = self._sampler.digests.pop(self.index - 1, "")
         return found
+
+    @property
+    def outlives_error(self) -> bool:
+        """See :attr:`DataPosition.outlives_error`."""
+        return True
 
     def pass_failed_batch(self) -> bool:
         """Count the batch whose loading has just raised; False if it was the sampler that did."""

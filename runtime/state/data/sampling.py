@@ -37,6 +37,7 @@ class BatchIndices:
 
     indices: Any
     seed: int = 0
+    defers_error: bool = False  # see failed_batches.py
 
 
 @dataclass(frozen=True, slots=True)

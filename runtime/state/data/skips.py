@@ -9,7 +9,7 @@ from typing import Any
 
 from ftrain.comms.protocol.messages import FailedUpdate, Skip
 from ftrain.runtime.base.own_steps import own_step
-from ftrain.runtime.state.data.position import DataPosition, LoaderPosition
+from ftrain.runtime.state.data.position import DataPosition
 
 _UPDATES_KEPT = 16  # a non-finite update is found a few updates later at most
 
@@ -20,9 +20,11 @@ class Skips:
     def __init__(self, data: DataPosition) -> None:
         self._data = data
         self.update_steps = 0  # of a typical update; 0: none is known
-        # For a loop with data of its own: a step's batches, and a batch's samples on all ranks.
+        # For a loop with data of its own: a step's batches, a batch's samples on all ranks, and
+        # the position that it draws from.
         self.batches_of: Callable[[int], int] = lambda step: 1
         self.batch_samples: Callable[[], int] = data.group_batch
+        self.source: Callable[[], DataPosition] = lambda: data
         self.begin((), 0, 1)
 
     def begin(self, planned: Sequence[Skip], step: int, accumulate: int) -> None:
@@ -61,16 +63,16 @@ class Skips:
 
     def draw(self, draw: Callable[[], Any], *, discard: bool) -> Any:
         """Draw a step's batch.  One to ``discard`` need not be loadable, if the data can go on."""
-        loader = self._data if isinstance(self._data, LoaderPosition) else None
-        self._open = loader is not None  # other data ends at its first exception
+        self._open = False
         self._drawn = False
         try:
             batch = draw()
         except StopIteration:
-            self._open = False
             raise
         except Exception:  # whatever the script's dataset raises
-            if not (discard and loader is not None and loader.pass_failed_batch()):
+            source = self.source()
+            self._open = source.outlives_error
+            if not (discard and source.pass_failed_batch()):
                 raise
             batch = None
         self._open, self._drawn = not discard, True
@@ -120,6 +122,7 @@ class Skips:
             return None
         update, data = self.update_of(step), self._data
         batch = f"batch {data.index - self._drawn} of epoch {data.epoch}"
-        if self.batches_of(step) > 1:  # a framework may draw them all before it trains on any
+        # A framework may draw all of a step's batches before it trains on any.
+        if self._drawn and self.batches_of(step) > 1:
             batch += ", or an earlier one of its step"
         return replace(update, batch=batch, dropped=False)

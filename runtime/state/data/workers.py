@@ -16,6 +16,7 @@ from ftrain.comms.errors import SessionError
 from ftrain.comms.host.process import die_with_parent
 from ftrain.runtime.base.patching.catalog import DATA_LOADER
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.state.data.failed_batches import Fetched, WatchedFetch
 from ftrain.runtime.state.data.parts import DataParts, has_state
 from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler
 from ftrain.runtime.state.data.worker_signals import protect_worker
@@ -147,7 +148,7 @@ class _WorkerSetup:
         ) -> Any:
             if dataset is not info.dataset:  # a loader inside the dataset
                 return create(kind, dataset, batched, collate, *more)
-            parts, epoch = DataParts(_Fetched(dataset, collate)), int(self.shared[_EPOCH])
+            parts, epoch = DataParts(Fetched(dataset, collate)), int(self.shared[_EPOCH])
             if self.persistent and epoch:  # it must not matter which epochs this worker has seen
                 seed_everything(mix(info.seed, epoch))
                 if not (self.restores_dataset and parts.stateful):
@@ -158,28 +159,23 @@ class _WorkerSetup:
                 for library in libraries:
                     library.restart_in_worker(epoch, first_epoch)
             fetcher = create(kind, dataset, batched, collate, *more)
-            fetcher.fetch = _SeededFetch(fetcher.fetch, parts)
+            if not isinstance(dataset, IterableDataset):
+                fetcher.fetch = _SeededFetch(WatchedFetch(fetcher), parts)
             return fetcher
 
         Patches(DATA_LOADER).wrap(torch.utils.data._DatasetKind, "create_fetcher", create_fetcher)
 
 
-@dataclass
-class _Fetched:
-    """The parts of a loader that run in a worker."""
-
-    dataset: Any
-    collate_fn: Any
-
-
 class _SeededFetch:
     """Seeds the worker for each batch, so that a resume need not load the batches before it."""
 
-    def __init__(self, fetch: Any, parts: DataParts) -> None:
+    def __init__(self, fetch: WatchedFetch, parts: DataParts) -> None:
         self._fetch, self._parts = fetch, parts
         self._checked = not parts.stateful
 
     def __call__(self, entry: Any) -> Any:
+        # The script may iterate the loader too, with the same persistent workers.
+        self._fetch.defers = isinstance(entry, BatchIndices) and entry.defers_error
         if not isinstance(entry, BatchIndices):
             return self._fetch(entry)
         parts = self._parts

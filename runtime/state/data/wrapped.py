@@ -2,11 +2,13 @@
 
 The iterator is used as it is, and a resume replays the epoch through it.  If a single map-style
 DataLoader is behind it, the replay leaves out all but the first and the last few sampler entries,
-so its cost does not grow with the position.
+so its cost does not grow with the position.  The errors of that loader's batches are deferred
+(``failed_batches.py``), so that the epoch can go on without such a batch.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -18,6 +20,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 from ftrain.runtime.state.data.dataset_summary import size_of
+from ftrain.runtime.state.data.failed_batches import FailedBatch, watched
 from ftrain.runtime.state.data.libraries.huggingface_split import split_stream
 from ftrain.runtime.state.data.parts import DataParts, Encoded, has_state
 from ftrain.runtime.state.data.position import DataPosition, follows_its_sampler
@@ -68,6 +71,11 @@ class WrappedPosition(DataPosition):
         self._gap = 0  # sampler entries after the first that the next iterator leaves out
         # The framework may change samplers between iter() and the first next().
         self._at_first_draw: Encoded | None = None
+        self._in_process = [one for one in self._in_process if one is not self._loader]
+        # A subclass's own __iter__ may work on the batches.
+        self._defers = getattr(type(self._loader), "__iter__", None) is DataLoader.__iter__
+        self._failed: FailedBatch | None = None  # the batch at the position, once it is drawn
+        self._passed: list[int] = []  # the failed batches of this epoch that were left out
 
     @property
     def exhausted(self) -> bool:
@@ -87,6 +95,8 @@ class WrappedPosition(DataPosition):
         """See :meth:`DataPosition.state`."""
         state = super().state()
         state["drawing"] = self._drawing
+        if self._passed:
+            state["passed"] = self._passed.copy()
         if self._order is not None:
             state["shuffle_order"] = self._order.state
         if self._saved is None and self._began is not None:
@@ -103,6 +113,8 @@ class WrappedPosition(DataPosition):
             if workers.running:  # a replay has to start them as the recorded epoch did
                 workers.loader._iterator = None
         self._saved_world = state.get("dealt", {}).get("world", self._world_size)
+        self._failed = None
+        self._passed = list(state.get("passed", ()))
         if self._order is not None:
             self._order.state = state.get("shuffle_order", b"")
         super().load(state)
@@ -125,10 +137,55 @@ class WrappedPosition(DataPosition):
 
     def next_in_epoch(self) -> Any:
         """See :meth:`DataPosition.next_in_epoch`."""
+        if self._failed is not None:  # the script has caught its error
+            self.pass_failed_batch()
         if self._iterator is None or self._at_first_draw is not None:
             return super().next_in_epoch()
         with self._starting_workers():  # a generator starts them at its first next()
             return super().next_in_epoch()
+
+    @property
+    def outlives_error(self) -> bool:
+        """See :attr:`DataPosition.outlives_error`."""
+        return self._failed is not None
+
+    def pass_failed_batch(self) -> bool:
+        """See :meth:`DataPosition.pass_failed_batch`."""
+        if self._failed is None:
+            return False
+        self._failed = None
+        self._passed.append(self.index)
+        self.index += 1
+        return True
+
+    def _draw(self) -> Any:
+        batch = super()._draw()
+        if self._failed is not None:
+            self._failed.reraise()
+        return batch
+
+    def _close(self) -> None:
+        super()._close()
+        self._failed = None
+        self._passed = []
+
+    def _arrived(self, number: int, batch: Any) -> Any:
+        """What to record for item ``number`` of the stretch: None for one that was not loaded.
+
+        A replay raises the error of a batch that was loaded before, since it can't be exact.
+        """
+        index = self._stretch.since + number
+        if index < self.index and index in self._passed:  # even if it has been repaired
+            return None
+        if not isinstance(batch, FailedBatch):
+            return batch
+        if index >= self.index:
+            self._failed = batch
+        elif self.dataset_changed:
+            self._passed.append(index)
+        else:
+            batch.reraise()
+        return None
 
     def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
         self._at_first_draw, self._gap = saved.get("first_draw"), 0
@@ -177,7 +234,7 @@ class WrappedPosition(DataPosition):
             entries = self._order.repeated(entries)
         elif self._order is not None:
             entries = self._order.recorded(entries)
-        return _kept(entries, start, gap, seed)
+        return _kept(entries, start, gap, seed, defers=self._defers)
 
     @contextmanager
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
@@ -193,7 +250,7 @@ class WrappedPosition(DataPosition):
 
         def get_iterator() -> Any:  # no longer than this: the framework reads the sampler too
             with replaced(loader, **{self._slot: sampler}):
-                return type(loader)._get_iterator(loader)
+                return watched(type(loader)._get_iterator(loader), defers=self._defers)
 
         vars(loader)["_get_iterator"] = get_iterator
         try:
@@ -287,6 +344,10 @@ class _Replay(RecordedIterator):
         )
         self._position, self._may_skip = position, may_skip
 
+    def _open(self, count: int) -> None:
+        super()._open(count)
+        self._iterator = map(self._position._arrived, itertools.count(count), self._iterator)
+
     def record(self, consumed: int) -> dict[str, Any]:
         """The record, plus the draw that prefetched the last item, if that moved a cursor."""
         record, position = super().record(consumed), self._position
@@ -306,7 +367,8 @@ class _Replay(RecordedIterator):
             position._gap = record["consumed"] - _RELOADED
             reproduced = super().resume(record)
             position._gap = 0
-            if reproduced or position._workers:  # their batches depend on no earlier one
+            # The batches of workers depend on no earlier one.
+            if reproduced or position._workers or position.dataset_changed:
                 return reproduced
         return super().resume(record)
 
@@ -341,8 +403,10 @@ def _has_one_order(loader: Any, world_size: int) -> bool:
     return kinds in _ONE_ORDER or (world_size == 1 and kinds in _ONE_RANKS_ORDER)
 
 
-def _kept(entries: Iterable[Any], start: int, gap: int, seed: int | None) -> Iterator[Any]:
+def _kept(
+    entries: Iterable[Any], start: int, gap: int, seed: int | None, *, defers: bool
+) -> Iterator[Any]:
     """Entry ``start``, and those after the ``gap`` that follows it."""
     for number, entry in enumerate(entries):
         if number == start or number > start + gap:
-            yield entry if seed is None else BatchIndices(entry, mix(seed, number))
+            yield entry if seed is None else BatchIndices(entry, mix(seed, number), defers)
