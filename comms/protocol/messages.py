@@ -220,6 +220,7 @@ class FailedUpdate:
     dropped: bool = False  # it was not finite, and the framework has left it out by itself
     skipped: bool = False  # already, and the loop's body has run only to fetch the batch
     repeated: bool = False  # it has the batch of the skipped update before it
+    counts_batches: bool = False  # the script's loop gets each batch from its Session
 
 
 @dataclass(frozen=True, slots=True)

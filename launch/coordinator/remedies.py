@@ -38,14 +38,19 @@ def remedy_note(
 
 
 def _memory_remedy(config: FtrainConfig, failure: RankFailure, *, skips: bool) -> str:
-    accumulation = "the gradient accumulation"
+    update = failure.update
+    smaller = "halve the batch size and double the gradient accumulation"
     if config.launch.global_accumulation:  # it replaces the script's own setting
-        accumulation = "launch.global_accumulation"
-    smaller = f"halve the batch size and double {accumulation}"
-    if failure.update is None:  # in the set-up, in an evaluation, or in a loop without a Session
+        smaller = "halve the batch size and double launch.global_accumulation"
+    elif update is not None and update.counts_batches and not config.fleet.coordinator:
+        smaller = (
+            "split each batch into smaller ones inside its step, and accumulate their gradients "
+            "(a smaller batch size in the loader would change what `step` and total_steps count)"
+        )
+    if update is None:  # in the set-up, in an evaluation, or in a loop without a Session
         return (
             f". If the traceback ends in a training step, {smaller}. For other ways to need less "
-            'GPU memory, see "Out of memory" in docs/reference/troubleshooting.md'
+            "GPU memory, see docs/reference/troubleshooting.md#out-of-memory-oom"
         )
     skip = ". If only this batch is too large, launch with numerics=skip to leave it out"
     return f". To need less GPU memory, {smaller}{skip if skips else ''}"

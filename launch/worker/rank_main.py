@@ -16,7 +16,7 @@ import sys
 import time
 import traceback
 import types
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
@@ -144,7 +144,8 @@ def _run_attached(program: Program, link: AgentLink) -> int:
     if (error := refused_child(words)) is not None:
         describe(error, link.error_file)
         return 1
-    report_end(failed=code != 0)
+    if not code or read_error_file(link.error_file).kind != "usage":  # that has its own advice
+        report_end(failed=code != 0)
     return code
 
 
@@ -336,7 +337,7 @@ class RankError:
     update: FailedUpdate | None = None  # likewise
     restarts_max: int | None = None  # likewise
     request: StartRequest | None = None  # likewise
-    samples: str = ""  # likewise
+    samples: str = field(default="", kw_only=True)  # likewise
 
 
 def read_error_file(path: str) -> RankError:

@@ -123,7 +123,7 @@ class NumericsRules:
         return Ruling(ruling.state, earlier.decisions + ruling.decisions)
 
     def skipping_would_help(self, failure: RankFailure) -> bool:
-        """Whether ``numerics=skip``, which this job lacks, would leave out the batch that raised."""
+        """Whether ``numerics=skip``, which this job lacks, would leave out the failed batch."""
         if self.config.skips_max or failure.kind not in _RAISED:
             return False
         skipping = replace(self, config=replace(self.config, enabled=True, skips_max=1))

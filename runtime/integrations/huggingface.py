@@ -546,7 +546,11 @@ def _require_supported(trainer: Any, base: Any) -> None:
     optimizer = str(getattr(args.optim, "value", args.optim))
     loop = inspect.signature(getattr(base, "_run_epoch", lambda: None)).parameters
     refusals = {
-        "auto_find_batch_size": (args.auto_find_batch_size, "set the batch size"),
+        "auto_find_batch_size": (
+            args.auto_find_batch_size,
+            "turn it off. If memory runs out, halve per_device_train_batch_size and double "
+            "gradient_accumulation_steps, which continues the run",
+        ),
         f"optim={optimizer!r}, which updates weights during backward,": (
             optimizer.endswith(("lomo", "_layerwise")),
             "choose another optimizer",

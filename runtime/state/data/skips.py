@@ -125,4 +125,4 @@ class Skips:
         # A framework may draw all of a step's batches before it trains on any.
         if self._drawn and self.batches_of(step) > 1:
             batch += ", or an earlier one of its step"
-        return replace(update, batch=batch, dropped=False)
+        return replace(update, batch=batch, dropped=False, counts_batches=data.has_batches)
