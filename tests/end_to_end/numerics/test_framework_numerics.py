@@ -3,6 +3,8 @@
 An epoch has 13 batches, in 6 updates of two and a short one.  A batch has 2 samples on each rank.
 """
 
+import re
+
 import pytest
 import safetensors.torch
 import torch
@@ -15,6 +17,7 @@ from framework_runs import (
     samples,
     with_bad_batches,
 )
+from launching import rows
 
 TRAINER, LIGHTNING = "huggingface_job.py", "lightning_job.py"
 SKIP = "numerics=skip"
@@ -128,6 +131,78 @@ def test_lightning_skips_a_batch_that_raises(tmp_path, options, step, steps):
     found = assert_same_but(run, expected, "steps")
     assert found["steps"] == steps
     assert "scaler" not in options or found["scale"] < 2.0**24
+
+
+def last_line(shown):
+    return shown.strip().splitlines()[-1]
+
+
+def assert_left_out_with_its_steps(folder, sample, script, decisions, *keys, **options):
+    """The run equals a reference without the steps that it has skipped, which are the sample's."""
+    skipped = lost(decisions)
+    assert len(skipped) == 3  # epochs
+    assert set(skipped.values()) <= {8, 4}
+    expected = plain(folder / "plain", script, left_out=list(skipped), **options)
+    assert sample not in samples(folder / "plain")
+    assert len(samples(folder / "plain")) == 3 * 52 - sum(skipped.values())
+    assert_same_but(folder / "ftrain", expected, *keys)
+
+
+def test_trainer_names_a_corrupt_sample_and_then_skips_it(tmp_path):
+    """The model counts its labels, and Trainer the tokens, each with a collective."""
+    arguments = {"dataloader_num_workers": 1, "include_num_input_tokens_seen": "all"}
+    run, options = tmp_path / "ftrain", {"unloadable": [31], "arguments": arguments}
+    _, shown = with_bad_batches(run, TRAINER, "--max-restarts=0", code=1, **options)
+    assert "ValueError: the file is truncated" in last_line(shown)
+    assert "the sample at index 31 of Rows: repair the data, or launch with numerics=skip" in shown
+    decisions, shown = with_bad_batches(run, TRAINER, SKIP, **options)
+    assert shown.count("can't load the sample at index 31 of Rows") == 3
+    assert "could not reproduce" not in shown
+    assert "number of tokens seen" not in shown
+    assert_left_out_with_its_steps(tmp_path, 31, TRAINER, decisions, *TRAINERS_LOG, **options)
+
+
+@pytest.mark.parametrize("loader", [{}, {"num_workers": 1, "persistent_workers": True}], ids=str)
+def test_lightning_names_a_corrupt_sample_and_then_skips_it(tmp_path, loader):
+    run, options = tmp_path / "ftrain", {"unloadable": [31], "loader": loader}
+    _, shown = with_bad_batches(run, LIGHTNING, "--max-restarts=0", code=1, **options)
+    assert "index 31 of Rows: repair the data, or launch with numerics=skip" in last_line(shown)
+    decisions, shown = with_bad_batches(run, LIGHTNING, SKIP, **options)
+    assert "could not reproduce" not in shown
+    assert_left_out_with_its_steps(tmp_path, 31, LIGHTNING, decisions, "steps", **options)
+
+
+def trainer_batches(size):
+    arguments = {"per_device_train_batch_size": size, "gradient_accumulation_steps": 4 // size}
+    return {"long": {"sample": 3, "batch_max": 1}, "arguments": arguments}
+
+
+def lightning_batches(size):
+    arguments = {"accumulate_grad_batches": 4 // size}
+    return {"long": {"sample": 31, "batch_max": 2}, "batch": size, "arguments": arguments}
+
+
+@pytest.mark.parametrize(
+    ("script", "whole", "halved"),
+    [
+        (TRAINER, trainer_batches(2), trainer_batches(1)),
+        (LIGHTNING, lightning_batches(4), lightning_batches(2)),
+    ],
+    ids=["trainer", "lightning"],
+)
+def test_half_the_batch_continues_a_run_that_lacked_gpu_memory(tmp_path, script, whole, halved):
+    _, shown = with_bad_batches(tmp_path, script, "--max-restarts=0", code=1, **whole)
+    assert "halve the batch size and double the gradient accumulation" in last_line(shown)
+    assert "launch with numerics=skip" in last_line(shown)
+    saved = int(re.search(r"step (\d+) is saved", last_line(shown))[1])
+    assert saved > 0
+    paths = list(tmp_path.glob("samples*.jsonl"))
+    kept = [one for path in paths for r in rows(path) if r["step"] < saved for one in r["samples"]]
+    for path in paths:
+        path.unlink()
+    _, shown = with_bad_batches(tmp_path, script, **halved)
+    assert f"resumes at step {saved} " in shown
+    assert sorted(kept + samples(tmp_path)) == sorted([*range(52)] * 3)
 
 
 def test_an_accelerate_loop_skips_whole_updates(tmp_path):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 from collections import Counter
 from pathlib import Path
@@ -122,6 +123,8 @@ def test_a_batch_that_raises_or_cannot_be_loaded_is_skipped_with_its_whole_updat
         assert launch.wait() == 0
         assert weights(tmp_path) == [job.plain({2, 3, 8, 9, 12, 13}, accumulate=2)] * 2
         assert "ValueError: label out of range" in launch.shown
+        damaged = re.search(r"OSError: sample (\d+) is damaged", launch.shown)[1]
+        assert f"rank 1 can't load the sample at index {damaged} of " in launch.shown
         records = rows(launch.run_dir / "steps" / "rank0.jsonl")
         skipped = {r["step"] for r in records if r.get("batch", {}).get("skipped")}
         assert skipped == {2, 3, 8, 9, 12, 13}

@@ -85,6 +85,31 @@ def at(place, number):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def load(index):
+    """Raise for a sample in the option ``unloadable``.  The reference leaves its steps out."""
+    if WITH_FTRAIN and index in OPTIONS.get("unloadable", ()):
+        raise ValueError("the file is truncated")
+
+
+class Rows(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        load(index)
+        return self.rows[index]
+
+
+def require_memory(samples):
+    """The option ``long`` names a sample, and the largest batch in which that fits."""
+    long = OPTIONS.get("long")
+    if long and long["sample"] in samples and len(samples) > long["batch_max"]:
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 9.27 GiB.")
+
+
 def report(model, **values):
     """Write this rank's result."""
     tensors = [getattr(one, "ds_tensor", one) for one in model.state_dict(keep_vars=True).values()]
@@ -97,6 +122,7 @@ def report(model, **values):
 
 def note_samples(step, samples):
     """Log which samples a step trains on, and how many were loaded since the previous batch."""
+    require_memory(samples)
     with open(f"samples{RANK}.jsonl", "a") as file:
         file.write(json.dumps({"step": step, "samples": samples, "loads": len(LOADS)}) + "\n")
     LOADS.clear()

@@ -6,7 +6,17 @@ import signal
 
 import torch
 import transformers
-from framework_job import LEFT_OUT, LOADS, OPTIONS, WITH_FTRAIN, Stream, at, note_samples, report
+from framework_job import (
+    LEFT_OUT,
+    LOADS,
+    OPTIONS,
+    WITH_FTRAIN,
+    Rows,
+    Stream,
+    at,
+    note_samples,
+    report,
+)
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
@@ -137,12 +147,13 @@ if OPTIONS.get("zero"):
         "train_micro_batch_size_per_gpu": "auto",
         "gradient_accumulation_steps": "auto",
     }
+data = Rows(rows) if "unloadable" in OPTIONS else rows
 temperature = Temperature()
 trainer = Subclass(
     model,
     transformers.TrainingArguments("output", **arguments | OPTIONS.get("arguments", {})),
     data_collator=collate,
-    train_dataset=Stream(rows) if OPTIONS.get("stream") else rows,
+    train_dataset=Stream(rows) if OPTIONS.get("stream") else data,
     eval_dataset=rows[:8],
     callbacks=[temperature],
 )

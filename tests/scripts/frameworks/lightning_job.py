@@ -12,6 +12,7 @@ from framework_job import (
     RANK,
     WITH_FTRAIN,
     Cursor,
+    Rows,
     Stream,
     at,
     note_samples,
@@ -110,7 +111,10 @@ class Model(lightning.LightningModule):
     def train_dataloader(self):
         if OPTIONS.get("stream"):
             return DataLoader((Cursor if OPTIONS.get("cursor") else Stream)(rows[RANK::2]), 2)
-        loader = DataLoader(Noisy(), 2, shuffle=True, **OPTIONS.get("loader", {}))
+        data = Rows(rows) if "unloadable" in OPTIONS else Noisy()
+        loader = DataLoader(
+            data, OPTIONS.get("batch", 2), shuffle=True, **OPTIONS.get("loader", {})
+        )
         return [loader, DataLoader(rows[:20], 2, shuffle=True)] if OPTIONS.get("two") else loader
 
     def val_dataloader(self):

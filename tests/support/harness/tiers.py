@@ -32,6 +32,7 @@ NEED_DEV_EXTRA = (
     "runtime/extensions/test_trackers.py",
     "runtime/integrations/*",
     "runtime/state/test_data_content.py",
+    "runtime/state/test_failed_batches.py",
     "runtime/state/test_resized_schedules.py",
     "runtime/state/test_split_datasets.py",
 )
