@@ -562,7 +562,7 @@ class StepDriver:
         earlier = dict(self._earlier_batches)
         if earlier and step < min(earlier):  # as the onset of a lasting spike is
             return max(earlier.values())
-        done = self._step_done and self.lifecycle.stage is Stage.IN_STEP
+        done = self._step_done and self.batches > 0  # without a batch, that is the previous step
         whole = 0 if done or self.position is None else self.position.multiple
         return earlier.get(step, max(self.batches, whole))
 
