@@ -222,6 +222,7 @@ class FailedUpdate:
     dropped: bool = False  # it was not finite, and the framework has left it out by itself
     skipped: bool = False  # already, and the loop's body has run only to fetch the batch
     repeated: bool = False  # it has the batch of the skipped update before it
+    counts_batches: bool = False  # the script's loop gets each batch from its Session
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +263,7 @@ class RankFailure:
     # kind=exit: the exception that the script had caught, or its message.  No decision reads it.
     error: str = ""
     request: StartRequest | None = None  # kind=new_start
+    samples: str = ""  # of a map-style dataset, whose loading has raised the error, in words
 
 
 @dataclass(frozen=True, slots=True)
