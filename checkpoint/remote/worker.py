@@ -183,7 +183,7 @@ class Worker:
         return StoreDone()
 
     def _sweep(self, request: StoreSweep) -> Answer:
-        policy = Retention(request.keep_last, request.keep_every, request.pins)
+        policy = Retention.of_job(request.keep_last, request.keep_every, request.pins)
         return StoreDone(self._store.sweep(policy, request.run_id, active=request.active))
 
     # ---- reports

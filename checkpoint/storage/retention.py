@@ -15,12 +15,16 @@ class Retention:
     """Keep the newest ``last`` versions, by fence and then by step, and for good the first one of
     every ``every`` steps (0: none).  Also keep the newest at or before each step in ``pins``.
 
+    With ``highest``, keep the highest step too.  It is not the newest one if a replica group has
+    taken older state from its fleet.  A rollback or a rewind takes it out of the history instead.
+
     Raises ``UsageError`` when ``last`` is below 1 or ``every`` below 0.
     """
 
     last: int
     every: int = 0
     pins: tuple[int, ...] = ()
+    highest: bool = False
 
     def __post_init__(self) -> None:
         """A run never gives up its last version."""
@@ -29,10 +33,17 @@ class Retention:
         if self.every < 0:
             raise UsageError(f"checkpoint.keep_every={self.every} steps: use 0 or more")
 
+    @classmethod
+    def of_job(cls, last: int, every: int = 0, pins: tuple[int, ...] = ()) -> Retention:
+        """The policy of a job that deletes checkpoints without being asked."""
+        return cls(last, every, pins, highest=True)
+
     def kept(self, versions: Iterable[VersionKey]) -> frozenset[VersionKey]:
         """The checkpoints to keep, among the history's complete ``versions``."""
         ordered = sorted(set(versions))
         kept = set(ordered[-self.last :])
+        if self.highest and ordered:
+            kept.add(max(reversed(ordered), key=lambda version: version[1]))
         if self.every:
             firsts: dict[int, VersionKey] = {}
             for version in sorted(ordered, key=lambda version: version[1]):

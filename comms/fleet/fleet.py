@@ -43,6 +43,7 @@ from ftrain.comms.fleet.protocol.messages import (
     Counts,
     Decision,
     Farewell,
+    GroupState,
     MeasureLink,
     Stall,
     Terms,
@@ -97,7 +98,7 @@ class Fleet:
         terms: pairs of a name and a value, as text. A member whose pairs differ is refused.
         launch: identifies this peer's launch. Another launch can't replace a live peer.
         ending: returns whether this peer is about to leave, and so waits for no more members.
-        settings: internal.
+        settings, group_state: internal.
         on_traffic: called with :meth:`traffic` on every tick, from another thread.
 
     Attributes:
@@ -126,12 +127,14 @@ class Fleet:
         ending: Callable[[], bool] = lambda: False,
         settings: FleetSettings | None = None,
         on_traffic: Callable[[int, int], None] = lambda sent, received: None,
+        group_state: Callable[[], GroupState] = GroupState,
     ) -> None:
         self.peer = peer
         self.ended_s = 0.0  # unix time of the run's last step: whoever comes later is told so
         self.backups = BufferPool()
         self._settings = settings or FleetSettings()
         self._ending = ending
+        self._group_state = group_state
         self._traffic, self._on_traffic = TrafficTotals(), on_traffic
         identity = Identity(run_id, "rank", peer, incarnation)
         self._rendezvous = RingRendezvous(
@@ -182,6 +185,7 @@ class Fleet:
             launch=launch,
             resend_ticks=self._settings.ticks(self._settings.resend_s),
             hold_ticks=self._settings.ticks(self._settings.hold_s),
+            state=self._group_state(),
         )
 
     # ------------------------------------------------------------------ for its user
@@ -204,6 +208,11 @@ class Fleet:
     def absent_s(self) -> float:
         """For how long there has been no coordinator."""
         return self._link.absent_s
+
+    @property
+    def too_few(self) -> bool:
+        """Whether this peer's view has fewer members than an operation needs."""
+        return self._waiting
 
     def tell_of_absence(self, tell: Callable[[str], None]) -> None:
         """Report from another thread when an outage lasts long, and when it ends."""
@@ -275,7 +284,7 @@ class Fleet:
             self.raise_if_over()
             if not self._view:
                 why = self._link.trouble or self._machine.why_waiting
-                why = why or "it waits for more members (fleet.groups_min)"
+                why = why or "its coordinator has not answered yet"
                 raise TimeoutError(
                     f"the fleet has not let this peer in within {timeout_s:g} s: {why}"
                 )
@@ -360,6 +369,7 @@ class Fleet:
         """Finish the open operations and leave. The other members continue without this one from
         the first operation that nobody has started.
         """
+        self._link.call(partial(self._machine.holds, self._group_state()))
         self._link.call(partial(self._machine.leave, ended_s=self.ended_s))
         with self._changed:
             self._changed.wait_for(lambda: self._error is not None, timeout_s)
@@ -633,6 +643,7 @@ class Fleet:
 
     def _watch(self) -> None:
         """Report on every tick whether operations make progress."""
+        self._machine.holds(self._group_state())
         with self._lock:
             ring, stall = self._ring, self._machine.status.stall
             stall = self._stalls.stall(ring) if ring is not None else stall

@@ -109,6 +109,7 @@ class Word(IntEnum):
     SAVED_FOR_MOVE = 69  # 1 = the rank has sealed the snapshot that a swap waits for
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
+    FLEET_OBSTACLE = 72  # a messages.FleetObstacle
     REBUILD_STAGE = 74  # the stage that REBUILD_WEIGHT is of
     REPLICATED = 79  # 1 = the committed snapshot survives the loss of a node without parity
     FAULT_DURATION_NS = 80  # injector -> rank: how long the armed fault lasts

@@ -45,6 +45,14 @@ class Park(IntEnum):
     ABORT = 3  # some have failed: the others abort their collectives, and discard the step
 
 
+class FleetObstacle(IntEnum):
+    """What a replica group knows to be wrong with its fleet."""
+
+    NONE = 0
+    TOO_FEW = 1  # it has fewer groups than fleet.groups_min
+    NO_COORDINATOR = 2
+
+
 class RestoreLevel(StrEnum):
     """Where a generation's state comes from.  Compare with ``==``: callers may pass strings."""
 
@@ -330,6 +338,16 @@ class Updates:
 
 
 @dataclass(frozen=True, slots=True)
+class Adoption:
+    """A replica group has taken its fleet's state of ``step``, which lacks some of its own work."""
+
+    step: int
+    own_step: int
+    common_step: int  # the last one that has led to both states
+    pinned_step: int  # of its own checkpoint; 0: none
+
+
+@dataclass(frozen=True, slots=True)
 class StandbyState:
     """A spare's ranks have run the set-up for a generation, or have failed to."""
 
@@ -472,6 +490,7 @@ class NodeReport:
     exiting_epoch: int = -1  # as STOPPED in this epoch, except that killed ranks still hold memory
     exit_progress: int = 0  # grows while killed ranks release memory or write core files
     unreachable: tuple[str, ...] = ()  # managers that its restore needs, and that don't answer it
+    fleet_obstacle: FleetObstacle = FleetObstacle.NONE
 
     @property
     def needs_reset(self) -> str:

@@ -54,6 +54,7 @@ from ftrain.launch.common.exits import exits_by_itself
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
+    RankAdopted,
     RankAudit,
     RankCannotPark,
     RankCannotRestart,
@@ -376,6 +377,8 @@ class RankRunner:
             self._coordinator.notify("dataset", message.text)
         elif isinstance(message, RankChoice):
             self._coordinator.notify("choice", message.text, **asdict(message.choice))
+        elif isinstance(message, RankAdopted):
+            self._coordinator.notify("adoption", message.text, **asdict(message.adoption))
         elif isinstance(message, RankResized):
             kind = "rate_jump" if message.effect.jumps else "resize_effect"
             self._coordinator.notify(kind, message.text, **asdict(message.effect))
@@ -616,6 +619,7 @@ class RankRunner:
             if self.group.counted_step * self.group.counted_step_s > _NO_SESSION_S:
                 self._warn_if_unprotected(self.group)
             self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
+            self._machine.fleet_obstacle(self.group.fleet_obstacle)
             self._machine.cost(self.group.protection_cost())
             self._machine.updated(self.group.updates())
             if self.group.parking and self.group.left_loop:

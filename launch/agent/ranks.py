@@ -25,6 +25,7 @@ from ftrain.comms.protocol.error_classes import (
 from ftrain.comms.protocol.messages import (
     CheckOutcome,
     FailureKind,
+    FleetObstacle,
     Formation,
     Mtbf,
     Park,
@@ -401,6 +402,12 @@ class RankGroup:
         return any(
             p[Word.PHASE] == Phase.FLEET and p[Word.PHASE_SINCE_NS] < since_ns for p in pages
         )
+
+    @property
+    def fleet_obstacle(self) -> FleetObstacle:
+        """The worst that a rank knows to be wrong with the fleet."""
+        words = (rank.page[Word.FLEET_OBSTACLE] for rank in self.ranks if rank.alive)
+        return FleetObstacle(max(words, default=0))
 
     @property
     def unprotected(self) -> bool:

@@ -38,6 +38,7 @@ _WARNINGS = (
     "numerics",
     "spike",
     "rate_jump",
+    "adoption",
     "spares",
 )
 _STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31", "cannot_restart": "31"}

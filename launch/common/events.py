@@ -19,6 +19,7 @@ from msgspec import Struct, field
 from ftrain.checkpoint.interval import Interval
 from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.messages import (
+    Adoption,
     ChoiceReport,
     Formation,
     HardwareFinding,
@@ -168,6 +169,12 @@ class RateJumpEvent(TextEvent, frozen=True, kw_only=True, tag="rate_jump"):
     """The same, and the learning rate has jumped."""
 
     data: ResizeEffect
+
+
+class AdoptionEvent(TextEvent, frozen=True, kw_only=True, tag="adoption"):
+    """This replica group has taken a fleet's state that lacks its own work."""
+
+    data: Adoption
 
 
 class RunningEvent(Event, frozen=True, kw_only=True, tag="running"):
@@ -656,6 +663,7 @@ ProblemEvent = (
     | LapseEvent
     | CannotRestartEvent
     | RateJumpEvent
+    | AdoptionEvent
 )
 
 EVENT_TYPES: dict[str, type[Event]] = {

@@ -122,7 +122,7 @@ class EventNotifications:
             self._send(notification(self._run, action, fields["text"], step=data["step"]))
         elif kind == "choice" and fields["data"]["left_behind"]:
             self._send(notification(self._run, "left_behind", fields["text"]))
-        elif kind == "rate_jump":
+        elif kind in ("rate_jump", "adoption"):
             self._send(notification(self._run, kind, fields["text"], **fields["data"]))
         elif kind in _EVENT_KINDS:
             data = {name: fields[name] for name in _EVENT_FIELDS if name in fields}

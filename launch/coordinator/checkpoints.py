@@ -74,7 +74,7 @@ class CheckpointAccess:
         self.publisher = Publisher(
             store,
             job.run_id,
-            Retention(config.keep_last, config.keep_every),
+            Retention.of_job(config.keep_last, config.keep_every),
             on_published=self._notify,
             on_warning=self._warn,
             in_use=self._uploading,

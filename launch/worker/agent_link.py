@@ -17,7 +17,7 @@ from ftrain.comms.environment import RankEnvironment, rank_environment, set_vari
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.handoff import SPARE_POLL_S
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
-from ftrain.comms.protocol.messages import ChoiceReport
+from ftrain.comms.protocol.messages import Adoption, ChoiceReport
 from ftrain.comms.transport.local import LocalSocket, close_all, connect_local
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.protocol.audit import Verdict
@@ -80,6 +80,14 @@ class RankChoice:
 
 
 @dataclass(frozen=True, slots=True)
+class RankAdopted:
+    """The rank has taken a fleet's state that lacks its own work."""
+
+    text: str
+    adoption: Adoption
+
+
+@dataclass(frozen=True, slots=True)
 class RankResized:
     """The rank has seen the first updates after a resize, and trains on."""
 
@@ -134,7 +142,7 @@ class NextGeneration:
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
 wire.register(RankDataset, RankLearning, RankWarm, WarmUpOutdated, WarmRankFailed)
-wire.register(RankCannotRestart, RankResized, RankChoice)
+wire.register(RankCannotRestart, RankResized, RankChoice, RankAdopted)
 
 
 class AgentLink:
@@ -189,6 +197,10 @@ class AgentLink:
     def report_choice(self, text: str, choice: ChoiceReport) -> None:
         """Log, through the agent, which run the rank has got."""
         self._send(RankChoice(text, choice))
+
+    def report_adoption(self, text: str, adoption: Adoption) -> None:
+        """Tell the coordinator, through the agent, that the fleet lacks this group's work."""
+        self._send(RankAdopted(text, adoption))
 
     def report_resize(self, text: str, effect: ResizeEffect) -> None:
         """Tell the coordinator, through the agent, what a resize has done to the updates."""

@@ -53,6 +53,9 @@ class Owner:
     def opened(self) -> None:
         """The state is loaded, if there is any."""
 
+    def joined(self, *, moved: bool) -> None:
+        """The rank is in its fleet, if it has one, whose state may have ``moved`` its step."""
+
     def state(self) -> bytes:
         """What a snapshot records of its owner."""
         return b""

@@ -221,6 +221,7 @@ class StepLifecycle:
             )
         for call in self._announcer.on.restored:
             call()
+        restored_step = self.run.step
         try:
             self.strategy.join((small or {}).get("fleet", {}))
         except RunEndedError as error:
@@ -229,6 +230,7 @@ class StepLifecycle:
             raise SystemExit(0) from None
         # Joining may have loaded the state of another replica group.
         self.run.training.finish_load()
+        self.run.training.owner.joined(moved=self.run.step != restored_step)
         self.generation.report_start(self.run.step, saved=False)
 
     def _get_ready(self) -> None:

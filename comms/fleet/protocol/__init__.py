@@ -11,6 +11,7 @@ Membership:
 - ``peers.py``: what the coordinator knows of each peer.
 - ``directives.py``: turns the coordinator's state into a directive for each peer.
 - ``join_retries.py``: decides when a group that could not connect is tried again.
+- ``known_steps.py``: how far each group has come, and which ones a new start waits for.
 - ``notices.py``: words the coordinator's messages to the user.
 - ``peer.py``: one peer's state machine.
 
@@ -33,5 +34,6 @@ Links:
 State transfer:
 
 - ``shared_state.py``: chooses the state that all peers take, and finds what each one lacks.
+- ``history.py``: which training a state has come from, and what a group loses with another one.
 - ``state_messages.py``: the messages of that transfer.
 """

@@ -19,6 +19,8 @@ While nothing changes it hears only link counters, and says nothing.  Theory of 
   operation that nobody has begun.  What disturbs that only puts it off.
 * A member that was in a view never comes back in the same life (``incarnation``): a process that
   was stopped and wakes is told to LEAVE.
+* **A new start.**  A fleet without members waits ``join_ticks`` for an absent group that has newer
+  state than all that are there (:mod:`.known_steps`).
 * A new coordinator waits for the peers' reports; where they all stand in the view of ``hard``
   nothing happens, else everybody halts once.
 """
@@ -31,6 +33,7 @@ from enum import Enum
 
 from ftrain.comms.fleet.protocol.directives import FleetOutbox
 from ftrain.comms.fleet.protocol.join_retries import JoinRetries
+from ftrain.comms.fleet.protocol.known_steps import KnownSteps
 from ftrain.comms.fleet.protocol.link_faults import LinkFaults, SilentLinks
 from ftrain.comms.fleet.protocol.messages import (
     AHEAD_MAX,
@@ -47,6 +50,7 @@ from ftrain.comms.fleet.protocol.messages import (
 from ftrain.comms.fleet.protocol.notices import (
     dead_link_notice,
     link_recovered_notice,
+    missing_text,
     refusal,
     view_change_notice,
 )
@@ -121,6 +125,9 @@ class FleetCoordinator:
         self._stuck_ticks = 0
         self._gathered = 0  # members that wait for the first view
         self._gathered_expected = 0  # those among them that count as expected
+        self._steps = KnownSteps(self._hard.steps)
+        self._missing = ""  # in words, the absent groups that have newer state than those
+        self._misses_founders = False  # all of these are the launch's own, and so are on their way
         self._join_retries = JoinRetries(self._limits.change_ticks, self._limits.join_ticks)
         self._late_ticks: dict[Member, int] = {}
         self._unheeded = False  # something came that :meth:`ready` has to look at
@@ -155,6 +162,10 @@ class FleetCoordinator:
             return []
         if not (there := self._gathered_expected):
             return [Wait("groups", _FOUNDERS, routine=self._ticks < self._gather_ticks)]
+        if self._missing:
+            left_s = (self._limits.join_ticks - self._ticks) * tick_s
+            routine = self._misses_founders and self._ticks < self._gather_ticks
+            return [Wait("groups", self._missing, left_s, "fleet.join_timeout_s", routine=routine)]
         what = f"all {self._members_expected} replica groups, with {there} present"
         left_s = (self._gather_ticks - self._ticks) * tick_s
         return [Wait("groups", what, left_s, "fleet.gather_s", routine=True)]
@@ -181,6 +192,9 @@ class FleetCoordinator:
             self._outbox.add(message.peer)  # if it says this again, it has not heard the answer
             if self._peers.accept(message):
                 self._check_number(message)
+                if message.peer % self._width == 0:
+                    group = Member(message.peer // self._width, message.incarnation)
+                    self._steps.hear(group, message.state, leaving=message.leaving)
                 if message.ended_s > self._hard.ended_s:
                     self._hard = replace(self._hard, ended_s=message.ended_s)
         self._unheeded = True
@@ -211,6 +225,8 @@ class FleetCoordinator:
         """What has to be done now."""
         if self._unheeded:  # once for all that came: each costs a look at every member
             self._advance()
+        if (steps := self._steps.to_store()) is not self._hard.steps:
+            self._hard = replace(self._hard, steps=steps)
         messages = self._outbox.take(self._hard, self._next, _CHANGE_ORDERS.get(self._phase))
         hard = self._hard if self._hard != self._stored else None
         self._stored = self._hard
@@ -285,18 +301,32 @@ class FleetCoordinator:
 
     def _gathering(self) -> None:
         joiners = self._joiners()
+        present = {joiner.member for joiner in joiners}
+        reason = self._why_gathering()
         self._gathered = len(joiners)
         expected = sum(map(self._is_expected, joiners))
         if expected and not self._gathered_expected and self._founders:
             self._ticks = 0  # the time to gather begins now
-            self._outbox.add_all()  # the others' reason to wait has changed
         self._gathered_expected = expected
+        missing = self._steps.missing(present)
+        self._missing = missing_text(missing, self._steps.highest(present)) if missing else ""
+        self._misses_founders = all(one.member in self._founders for one in missing)
+        if reason != self._why_gathering():
+            self._outbox.add_all()
         late = self._ticks >= self._gather_ticks
         enough = 1 if late else self._members_expected
-        if expected >= enough and len(joiners) >= self._members_min:
-            self._prepare(joiners)
+        awaits_state = missing and self._ticks < self._limits.join_ticks
+        if expected >= enough and len(joiners) >= self._members_min and not awaits_state:
+            self._begin(joiners)
         elif not joiners:
             self._ticks = 0
+
+    def _begin(self, joiners: tuple[Member, ...]) -> None:
+        if self._missing:
+            text = f"after fleet.join_timeout_s, the fleet no longer waits for {self._missing}"
+            self._say("warning", text)
+        self._steps.begin({joiner.member for joiner in joiners})
+        self._prepare(joiners)
 
     def _is_expected(self, joiner: Member) -> bool:
         return not self._founders or joiner.member in self._founders
@@ -304,9 +334,18 @@ class FleetCoordinator:
     def _why_waiting(self, joiner: Member) -> str:
         if why := self._join_retries.why(joiner):
             return why
-        if self._phase is Phase.GATHERING and self._founders and not self._gathered_expected:
+        if self._phase is Phase.GATHERING:
+            return self._why_gathering()
+        return "it admits a group once its members have answered"
+
+    def _why_gathering(self) -> str:
+        if self._founders and not self._gathered_expected:
             return f"it waits for {_FOUNDERS}"
-        return ""
+        if self._gathered < self._members_min:
+            return "it waits for more members (fleet.groups_min)"
+        if self._missing:
+            return f"it waits for {self._missing}"
+        return "it waits for the other groups of the coordinator's launch (fleet.gather_s)"
 
     def _steady(self) -> None:
         members = self._hard.view.members
@@ -499,6 +538,7 @@ class FleetCoordinator:
         view = replace(view, lost=tuple(sorted(lost)))
         ended_s = self._hard.ended_s
         self._hard = FleetHard(view.number, view, before, tuple(seen.values()), ended_s=ended_s)
+        self._steps.view_changed({*old.numbers}, {*view.numbers})
         self._next = View()
         self._enter(Phase.INSTALLING)
         self._effects.append(

@@ -67,6 +67,15 @@ class Stall(Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class GroupState:
+    """The training state that a replica group has."""
+
+    step: int = -1  # up to which it is averaged with other groups; -1: the peer does not tell
+    trains: bool = False  # it is the fleet's state, and no longer the one that the group came with
+    restarted: bool = False  # the group has restored it after a failure, within its launch
+
+
+@dataclass(frozen=True, slots=True)
 class PeerStatus:
     """The whole of what a peer knows about itself."""
 
@@ -87,6 +96,7 @@ class PeerStatus:
     terms: Terms = ()
     launch: str = ""  # that its process belongs to, in all its lives
     unacknowledged: int | None = None  # its right neighbour, while TCP retransmits to it in vain
+    state: GroupState = GroupState()
 
 
 class Verdict(Enum):
@@ -260,6 +270,16 @@ class View:
 
 
 @dataclass(frozen=True, slots=True)
+class KnownStep:
+    """How far a replica group had come when the coordinator last heard of it."""
+
+    member: int
+    incarnation: int
+    step: int
+    training: bool = False  # it has not left, nor have others gone on without it: it may be further
+
+
+@dataclass(frozen=True, slots=True)
 class FleetHard:
     """What a coordinator must not forget."""
 
@@ -269,3 +289,4 @@ class FleetHard:
     seen: tuple[Member, ...] = ()  # newest incarnation of each member that ever was in a view
     halting: bool = False  # rings were told to stop, and no view was granted since
     ended_s: float = 0.0  # unix time at which all had made the run's last step
+    steps: tuple[KnownStep, ...] = ()

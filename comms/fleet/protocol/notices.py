@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from ftrain.comms.fleet.protocol.messages import Farewell, Terms, View
+from ftrain.comms.fleet.protocol.messages import Farewell, KnownStep, Terms, View
 from ftrain.comms.fleet.protocol.routing import Link
 from ftrain.comms.protocol.messages import Notice
 
@@ -60,6 +60,19 @@ def view_change_notice(
         text += f"; it waits, because it takes {members_min} (fleet.groups_min)"
     who = {"come": sorted(come), "gone": sorted(gone), "lost": sorted(lost)}
     return Notice("fleet", text, {"view": new.number, "members": new.numbers, **who, "why": why})
+
+
+def missing_text(missing: Sequence[KnownStep], highest: int) -> str:
+    """Name the absent groups with newer state than step ``highest``, the present groups' best."""
+    if last := [one for one in missing if one.training]:
+        step = max(one.step for one in last)
+        bound = f", to step {step} or further" if step > highest else ""
+        who = f"{_groups([one.member for one in last])}, which trained last{bound}"
+    else:
+        step = max(one.step for one in missing)
+        numbers = [one.member for one in missing if one.step == step]
+        who = f"{_groups(numbers)}, which had reached step {step}"
+    return f"{who}, while the groups that are here have step {highest}"
 
 
 def dead_link_notice(link: Link, ring: Sequence[int], *, avoided: bool, silent: bool) -> Notice:

@@ -16,6 +16,7 @@ from ftrain.comms.fleet.protocol.messages import (
     Decision,
     Farewell,
     FleetDirective,
+    GroupState,
     Lost,
     OpState,
     Order,
@@ -112,9 +113,11 @@ class FleetPeer:
         launch: str = "",
         resend_ticks: int = 5,
         hold_ticks: int = 10,
+        state: GroupState = GroupState(),  # noqa: B008 - it is frozen
     ) -> None:
         who = place.node, place.incarnation, 1, place
-        self._status = PeerStatus(*who, terms=terms, launch=launch)
+        self._status = PeerStatus(*who, terms=terms, launch=launch, state=state)
+        self._state = state
         self._resend_ticks = resend_ticks
         self._hold_ticks = hold_ticks
         self._held_ticks = 0
@@ -229,6 +232,12 @@ class FleetPeer:
         if neighbour != self._status.unacknowledged:
             self._change(unacknowledged=neighbour)
 
+    def holds(self, state: GroupState) -> None:
+        """Record the group's state.  A new step alone causes no message: the next one has it."""
+        self._state = state
+        if state.trains != self._status.state.trains:
+            self._change()
+
     def leave(self, *, ended_s: float = 0.0) -> None:
         """This member wants to go, in order: it begins nothing more.  ``ended_s``: unix time at
         which it has made the run's last step, as all have."""
@@ -307,5 +316,6 @@ class FleetPeer:
 
     def _change(self, **fields: object) -> None:
         sequence = self._status.sequence + 1
-        self._status = replace(self._status, sequence=sequence, **fields)  # type: ignore[arg-type]
+        status = replace(self._status, sequence=sequence, state=self._state)
+        self._status = replace(status, **fields)  # type: ignore[arg-type]
         self._due = True

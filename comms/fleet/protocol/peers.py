@@ -24,7 +24,7 @@ class Limits:
     change_ticks: int = 100  # with a change for which nothing is left but to be done
     find_ticks: int = 18  # for peers to find a new coordinator, before their silence counts
     retry_ticks: int = 200  # before a link that the ring avoids is tried again for the first time
-    join_ticks: int = 0  # with a joiner that can't connect with the members; 0: one attempt
+    join_ticks: int = 0  # with a joiner that can't connect, or an absent group with newer state
 
 
 @dataclass(slots=True)

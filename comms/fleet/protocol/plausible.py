@@ -50,6 +50,8 @@ def fault_of_status(status: PeerStatus) -> str:
         return why
     if not 0 <= status.ended_s < math.inf:
         return "the run's end is at an impossible time"
+    if not -1 <= status.state.step <= _COUNTER_MAX:
+        return "its step is impossible"
     if len(status.terms) > _TERMS_MAX or any(
         len(text) > _TEXT_CHARS_MAX for text in (status.launch, *chain(*status.terms))
     ):

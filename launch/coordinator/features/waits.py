@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Self
 
@@ -12,8 +12,9 @@ import msgspec
 from ftrain._compat.attributes import released_attributes
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
-from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.protocol.messages import FleetObstacle, NodeReport, Notice
 from ftrain.comms.protocol.waits import Wait
+from ftrain.configs.schema import FleetConfig
 from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.slurm import STOP_DEADLINE
 from ftrain.launch.common.waits import WaitTracker, wait_text
@@ -24,7 +25,7 @@ from ftrain.recovery.protocol.membership.roster import name_nodes
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 _SLOW_WRITE_S = 1.0
-_FLEET_LIMIT = "no deadline while there are fewer than fleet.groups_min"
+_WITH_RANKS = (Phase.STARTING, Phase.RECOVERING, Phase.RUNNING)
 
 
 @released_attributes
@@ -108,11 +109,28 @@ class JobWaits(JobFeature):
         if self._state_writes.delay_s > _SLOW_WRITE_S and not training:
             yield Wait("storage", f"the coordinator's state to be written in {self._spec.run_dir}")
         yield from self._machine.waits(self._tick_s)
-        if training and (
-            nodes := [r.node for r in self._machine.member_reports() if r.awaits_fleet]
-        ):
-            what = f"other replica groups, on {name_nodes(nodes)}"
-            yield Wait("fleet", what, limit=_FLEET_LIMIT)
+        reports = self._machine.member_reports()
+        if wait := fleet_wait(config.fleet, self._machine.phase, reports):
+            yield wait
+
+
+def fleet_wait(config: FleetConfig, phase: Phase, reports: Sequence[NodeReport]) -> Wait | None:
+    """What a replica group in ``phase`` waits for in its fleet, given its nodes' reports."""
+    obstacle = max((one.fleet_obstacle for one in reports), default=FleetObstacle.NONE)
+    nodes = [one.node for one in reports if one.awaits_fleet]
+    if obstacle is FleetObstacle.NO_COORDINATOR and phase in _WITH_RANKS:
+        what = f"the fleet's coordinator at {config.coordinator}"
+        if phase is not Phase.RUNNING:
+            return Wait("fleet_coordinator", what, config.join_timeout_s, "fleet.join_timeout_s")
+        if nodes:
+            return Wait("fleet_coordinator", f"{what}, without which training can't go on")
+        return Wait("fleet_coordinator", f"{what}, which joins and failures need; training goes on")
+    if phase is not Phase.RUNNING or not nodes:
+        return None
+    limit = "until they arrive or the fleet removes them"
+    if obstacle is FleetObstacle.TOO_FEW:
+        limit = "no deadline while there are fewer than fleet.groups_min"
+    return Wait("fleet", f"other replica groups, on {name_nodes(nodes)}", limit=limit)
 
 
 def _notice(wait: WaitData) -> Notice:

@@ -40,6 +40,7 @@ class JobNodes:
         # highest one at which a rank has begun a snapshot.
         self.reached_step = 0
         self.kept_step = 0
+        self._has_gone_back = False
         self._journal = journal
         self._launched_size = size
 
@@ -51,6 +52,9 @@ class JobNodes:
             return False
         self.committed.hear(report)
         if report.epoch == self._journal.hard.epoch:
+            if self.went_back(report) and not self._has_gone_back:
+                self.resume_from(report.phases.began_step)
+                self._has_gone_back = True
             self.reached_step = max(self.reached_step, report.step_max)
             self.kept_step = max(self.kept_step, report.kept_max)
         return True
@@ -64,6 +68,16 @@ class JobNodes:
         """A new generation begins at ``step``."""
         self.reached_step = step
         self.kept_step = step
+        self._has_gone_back = False
+
+    def went_back(self, report: NodeReport) -> bool:
+        """Whether the node's ranks train from an earlier step than this generation has restored,
+        because they have taken their fleet's state."""
+        hard = self._journal.hard
+        restored = hard.formation.restore.version if hard.formation else None
+        trains = report.phases.stepped_ns > 0 and report.updates.step_offset is not None
+        is_earlier = restored is not None and report.phases.began_step < restored.step
+        return report.epoch == hard.epoch and trains and is_earlier
 
     def next_generation(self) -> int:
         """A number above every generation that the disk or a present node knows of."""

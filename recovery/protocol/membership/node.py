@@ -32,6 +32,7 @@ from ftrain.comms.errors import LocalProtocolError
 from ftrain.comms.protocol.messages import (
     Directive,
     FailureKind,
+    FleetObstacle,
     Formation,
     HardwareFinding,
     Held,
@@ -189,6 +190,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "obstacle": "",
         "warm_failure": "",
         "protection": ProtectionCost(),
+        "fleet_obstacle": FleetObstacle.NONE,
         "updates": Updates(),
         "transfers": (),
     }
@@ -673,6 +675,11 @@ class NodeMember:
         """Bytes that the ranks have exchanged with other replica groups, and whether they wait."""
         if self._phase not in _AT_REST:
             self._tell(fleet_bytes=(sent, received), awaits_fleet=waiting)
+
+    def fleet_obstacle(self, obstacle: FleetObstacle) -> None:
+        """What the ranks know to be wrong with their fleet."""
+        if self._phase not in _AT_REST:
+            self._tell(fleet_obstacle=obstacle)
 
     def cost(self, protection: ProtectionCost) -> None:
         """What protection has cost the ranks."""

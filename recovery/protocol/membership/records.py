@@ -338,9 +338,9 @@ def close_incident(
 ) -> Incident:
     """The record of an incident that is over."""
     restored = formation.restore.version
-    # Other replica groups may have given it a newer state than it came back with.
+    # Other replica groups may have given it another state than it came back with.
     began = min((report.phases.began_step for report in reports), default=0)
-    healed = began > (restored.step if restored is not None else 0)
+    healed = began not in (0, restored.step if restored is not None else 0)
     trained = any(report.phases.stepped_ns for report in reports)  # not who came back too late
     return Incident(
         epoch=incident.epoch,

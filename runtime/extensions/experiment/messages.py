@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -129,6 +130,13 @@ def continues(environment: RankEnvironment, facts: Facts, step: int, source: str
     if changes.limit is Limit.HIGHER and changes.new_schedule:
         text += f". The first {step} steps have followed the schedule for the old limit"
     return f"{text}. To start from step 0, {new_run(environment)}"
+
+
+def from_fleet(text: str, step: int) -> str:
+    """The line of :func:`continues`, for a replica group that has taken its fleet's ``step``."""
+    return re.sub(
+        r"^resumes at step \d+ from [^,.]+", f"resumes at step {step} from the fleet", text
+    )
 
 
 def restored(

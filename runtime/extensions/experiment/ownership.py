@@ -128,6 +128,11 @@ class Experiment(Owner):
         self._unconfirmed: RestoreBarrier | None = None  # until a Session's loop confirms it
         self._held: list[str] = []  # messages about the restore, while it is doubtful
 
+        # A replica group knows its step only once it has joined its fleet.
+        self._is_joining = bool(environment.config.fleet.coordinator)
+        self._unannounced: Choice | None = None
+        self._fleet_step: int | None = None  # its own step, if the fleet's state has changed that
+
     @property
     def is_preliminary(self) -> bool:
         """See :attr:`Owner.is_preliminary`."""
@@ -330,6 +335,16 @@ class Experiment(Owner):
         if not choice.preliminary and (self.is_trainer or own is None):
             self._go_on(choice)
 
+    def joined(self, *, moved: bool) -> None:
+        """See :meth:`Owner.joined`."""
+        self._is_joining = False
+        if moved:
+            self._fleet_step = self._run.step - self._run.step_offset
+            self._first_step = min(self._first_step, self._run.step)
+        if self._unannounced is not None:
+            self._announce(self._unannounced)
+            self._unannounced = None
+
     def _begun(self) -> Record:
         """The record of a run that starts now."""
         identity = self.comparison.described(None, Situation())
@@ -448,11 +463,10 @@ class Experiment(Owner):
             self.record = replace(
                 self.record, number=choice.branch, first_step=self.history.step, checkpoint=None
             )
-        if choice.text and self.environment.rank == 0:
-            note(choice.text)
-            if choice.report is not None and (link := launcher()) is not None:
-                shown = bool(_TEES_STDERR.match(self.environment.config.launch.tee))
-                link.report_choice(choice.text, changed(choice.report, shown=shown))
+        if self._is_joining:
+            self._unannounced = choice
+        else:
+            self._announce(choice)
         self._say_held()
         if self._own is not None:  # for the restart check
             facts = self.comparison.facts(self._own.number)
@@ -462,6 +476,17 @@ class Experiment(Owner):
             if (changes.data or changes.content) and not facts.situation.restart:
                 names.append("the dataset")
             NOTES.extend(Note(Severity.CHANGED, name) for name in names)
+
+    def _announce(self, choice: Choice) -> None:
+        if not choice.text or self.environment.rank:
+            return
+        text = choice.text
+        if self._fleet_step is not None:
+            text = messages.from_fleet(text, self._fleet_step)
+        note(text)
+        if choice.report is not None and (link := launcher()) is not None:
+            shown = bool(_TEES_STDERR.match(self.environment.config.launch.tee))
+            link.report_choice(text, changed(choice.report, shown=shown))
 
     def _say_held(self) -> None:
         if self.choice is not None:

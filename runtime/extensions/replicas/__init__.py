@@ -15,6 +15,7 @@ For both strategies:
 - ``formation.py``: what a group's ranks agree on before they join the fleet as one member.
 - ``leader.py``: lets rank 0 act for all ranks of its group.
 - ``healing.py``: fetches the training state for a joining group, from several others at once.
+- ``adoption.py``: pins a group's checkpoint before it takes a state that lacks its work.
 - ``staging.py``: copies between the model's device and the host buffers that are sent.
 
 Averaging in every step:

@@ -9,15 +9,17 @@ from dataclasses import dataclass, replace
 from ftrain.comms.errors import AuthenticationError, PeerLostError, SessionError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.fleet import Fleet
-from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.messages import GroupState, Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.fleet.site_advice import coordinator_advice
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.handshake import Identity
+from ftrain.comms.protocol.messages import FleetObstacle
 from ftrain.runtime.extensions.replicas.formation import Formation
 from ftrain.runtime.extensions.replicas.standing import Standing
 
 _QUIET_S = 10.0  # a longer wait for admission is reported
+_ABSENT_S = 2.0  # without a coordinator, which takes less to be started again
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +45,9 @@ class FleetPlace:
     size_setting: str = ""  # that lets the groups differ in size, if this one has it
     port: int = 0  # that the host's ranks share; 0: any free ports
     encrypt: bool = True
+    restarted: bool = False  # the group has restored its state after a failure, within its launch
+    run_dir: str = ""  # the group's
+    checkpoint_dir: str = ""  # "": it has no checkpoints
 
     @property
     def size_rule(self) -> str:
@@ -57,13 +62,22 @@ class FleetConnection:
     """The ring endpoint, the state server and the group's store of one rank.
 
     ``terms`` must match in all groups.  Once ``ending()``, this group is leaving and waits for no
-    more groups.  Raises PeerLostError if the group's other ranks do not connect.
+    more groups.  ``step`` returns the step up to which its state is averaged with other groups.
+    Raises PeerLostError if the group's other ranks do not connect.
     """
 
     def __init__(
-        self, place: FleetPlace, terms: Terms, ending: Callable[[], bool], settings: FleetSettings
+        self,
+        place: FleetPlace,
+        terms: Terms,
+        ending: Callable[[], bool],
+        settings: FleetSettings,
+        step: Callable[[], int] = lambda: -1,
     ) -> None:
         self.place = place
+        self._step = step
+        self._came_with = GroupState(step(), restarted=place.restarted)
+        self._trains = False
         self.fetched_bytes = 0  # of state, from other groups
         self._closing, self._closed = threading.Lock(), False
         self.formation = Formation(place.store, place.rank, place.ranks)
@@ -92,7 +106,8 @@ class FleetConnection:
             launch=place.launch,
             ending=ending,
             settings=replace(settings, ring=ring),
-            on_traffic=self._publish_traffic,
+            on_traffic=self._publish,
+            group_state=self._group_state,
         )
         if place.ranks > 1:
             try:
@@ -118,6 +133,11 @@ class FleetConnection:
         if self.place.rank == 0:
             self.fleet.tell_of_absence(note)
 
+    def settle(self) -> None:
+        """This rank has the fleet's state: serve it to others, and tell the coordinator."""
+        self.server.settle()
+        self._trains = True
+
     def close(self, leave_s: float | None = None) -> None:
         """Disconnect; with ``leave_s``, first try for so long to leave in order."""
         with self._closing:
@@ -129,7 +149,7 @@ class FleetConnection:
             else:
                 self.fleet.leave(leave_s)
             self.server.close()
-            self._publish_traffic(*self.fleet.traffic())
+            self._publish(*self.fleet.traffic())
 
     def _wait_for_view(self, note: Callable[[str], None]) -> None:
         timeout_s = self.place.join_timeout_s
@@ -151,6 +171,19 @@ class FleetConnection:
                 if self.fleet.absent_s >= timeout_s or not self.place.patient:
                     raise
 
-    def _publish_traffic(self, sent: int, received: int) -> None:
+    def _group_state(self) -> GroupState:
+        return GroupState(self._step(), trains=True) if self._trains else self._came_with
+
+    def _obstacle(self) -> FleetObstacle:
+        # The fleet's thread may tick before its constructor has returned.
+        fleet: Fleet | None = getattr(self, "fleet", None)
+        if fleet is None or self._closed:
+            return FleetObstacle.NONE
+        if fleet.absent_s > _ABSENT_S:
+            return FleetObstacle.NO_COORDINATOR
+        return FleetObstacle.TOO_FEW if fleet.too_few else FleetObstacle.NONE
+
+    def _publish(self, sent: int, received: int) -> None:
+        self._page[Word.FLEET_OBSTACLE] = self._obstacle()
         self._page[Word.FLEET_SENT_BYTES] = sent + self.server.sent_bytes
         self._page[Word.FLEET_RECEIVED_BYTES] = received + self.fetched_bytes

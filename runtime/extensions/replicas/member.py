@@ -52,6 +52,7 @@ class FleetMember:
         waiting: a context in which this rank waits for other groups.
         stopping: whether this group is about to stop, and no longer waits for others.
         end: ends the script at the newest boundary.
+        step: returns the step of this group's state, for the coordinator.
 
     Raises PeerLostError if the group's other ranks do not connect.
     """
@@ -67,6 +68,7 @@ class FleetMember:
         rates: Callable[[], Sequence[float]] = tuple,
         stopping: Callable[[], bool] = lambda: False,
         end: Callable[[], None] = lambda: None,
+        step: Callable[[], int] = lambda: -1,
     ) -> None:
         self._place = place
         self._waiting, self._stopping, self._end = waiting, stopping, end
@@ -74,7 +76,11 @@ class FleetMember:
         self._remaining: tuple[int, ...] = ()  # who is there behind the last step
         self.whole = True  # the state here: its own, or the fleet's
         self._connection = connection = FleetConnection(
-            place, terms, lambda: stopping() or time.monotonic() > self._end_s, FleetSettings()
+            place,
+            terms,
+            lambda: stopping() or time.monotonic() > self._end_s,
+            FleetSettings(),
+            step,
         )
         self._fleet, self._server = connection.fleet, connection.server
         self._formation = connection.formation
@@ -123,7 +129,7 @@ class FleetMember:
                     self._gradients.done = standing["passes"]
                 self._formation.require_equal("step", step if small is None else healing.step)
                 self._before = self._formation.members(self._before)
-                self._server.settle()
+                self._connection.settle()
                 self.whole = True
                 return small is not None
             except FleetLeftError:
@@ -131,6 +137,11 @@ class FleetMember:
             except PeerLostError:
                 self._fleet.raise_if_over()
         raise FleetLeftError("the fleet's state could not be had from any of its members")
+
+    @property
+    def incarnation(self) -> int:
+        """A number that is equal on all ranks of the group, and new each time that it joins."""
+        return self._fleet.access.identity.incarnation
 
     # ------------------------------------------------------------------ a step
 

@@ -47,6 +47,7 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
             'replicas="diloco", or leave them out'
         )
     width = 1 if environment.config.diloco.mixed else environment.world_size
+    checkpoint = environment.config.checkpoint
     return FleetPlace(
         coordinator=fleet.coordinator,
         run_id=run_of(fleet.run_id, width),
@@ -65,6 +66,9 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
         congestion=fleet.congestion,
         join_timeout_s=fleet.join_timeout_s,
         telemetry_fd=context.telemetry_fd,
+        restarted=context.formation.restarts > 0 and context.formation.restore.version is not None,
+        run_dir=context.run_dir,
+        checkpoint_dir=(checkpoint.dir or f"{context.run_dir}/checkpoints") * checkpoint.enabled,
     )
 
 
@@ -78,6 +82,7 @@ def fleet_member(
     waiting: Callable[[], AbstractContextManager[None]],
     stopping: Callable[[], bool],
     end: Callable[[], None],
+    step: Callable[[], int] = lambda: -1,
 ) -> FleetMember:
     """Create the member, which has yet to join; ``terms``: more settings that must match."""
     parameters = parameters_of(optimizers)
@@ -92,6 +97,7 @@ def fleet_member(
         rates=lambda: rates_of(optimizers),
         stopping=stopping,
         end=end,
+        step=step,
     )
 
 

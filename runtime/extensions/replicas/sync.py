@@ -11,6 +11,7 @@ import torch
 
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import PeerLostError, RunEndedError, SessionError
+from ftrain.runtime.extensions.replicas.adoption import GroupHistory
 from ftrain.runtime.extensions.replicas.gradients import sparse_gradient_error
 from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
 from ftrain.runtime.extensions.replicas.place import fleet_member
@@ -32,6 +33,8 @@ class SyncStrategy(ReplicaStrategy):
                     raise sparse_gradient_error(path)
         self._run = context.run
         self._place = place
+        self._history = GroupHistory(place, context.note)
+        self._donor_state: Mapping[str, Any] = {}  # the strategy's, of the state that was fetched
         self._member: FleetMember | None = None
         self._last_groups: tuple[int, ...] = ()  # while there is no member
         self._ended: RunEndedError | None = None  # the others finished without this group
@@ -63,13 +66,15 @@ class SyncStrategy(ReplicaStrategy):
 
     def state(self) -> dict[str, Any]:
         """The members of the newest average, and the backward passes done in this step."""
-        return (self._member.standing if self._member is not None else {}) | self._end_state()
+        standing = self._member.standing if self._member is not None else {}
+        return standing | self._end_state() | self._history.state()
 
     def join(self, saved: Mapping[str, Any]) -> None:
         """Join the fleet, and take its state unless this group's own is as new."""
         context, run, place = self._context, self._run, self._place
         self._last_groups = tuple(saved.get("members", ()))
         self._load_own_end(saved)
+        self._history.load(saved, run.step)
         if run.finished:
             place = replace(place, join_timeout_s=_LAST_JOIN_S, patient=False)
         member = fleet_member(
@@ -81,6 +86,7 @@ class SyncStrategy(ReplicaStrategy):
             waiting=context.waiting,
             stopping=context.stopping,
             end=_request_stop,
+            step=lambda: run.step,
         )
         own_step = run.step
         try:
@@ -96,7 +102,11 @@ class SyncStrategy(ReplicaStrategy):
                 raise SessionError(f"{place.coordinator}: {error}") from None
             raise
         self._member = member
-        if healed and run.step:  # at step 0 all groups but one do
+        if not healed:
+            self._history.begin_branch(member.incarnation, run.step)
+            return
+        self._history.adopt(self._donor_state, run.step, own_step=own_step, shared_step=own_step)
+        if run.step or own_step:  # at step 0 all groups but one do
             own = f"; its own was of step {own_step}" if own_step else ""
             size = f"{member.bytes_healed / 1e6:.1f} MB"
             context.note(f"took the fleet's state of step {run.step} ({size}{own})")
@@ -167,6 +177,7 @@ class SyncStrategy(ReplicaStrategy):
     def _load(self, encoded: bytes) -> tuple[tuple[StateTensor, ...], Mapping[str, Any]]:
         fleet = self._run.load_from_peer(encoded, self._place.group)
         self._load_end(fleet)
+        self._donor_state = fleet
         # Frozen parameters travel only if they differ, also those that are in an optimizer.
         named = self._run.training.named_parameters().items()
         frozen = {name for name, parameter in named if not parameter.requires_grad}

@@ -37,6 +37,8 @@ class Checkpoints:
         self._retry = retry
         # This is the highest step of which the script has requested a checkpoint.
         self._asked_step = 0
+        # This is the newest generation whose ranks have taken an earlier step from their fleet.
+        self._followed_epoch = 0
 
     @property
     def writers(self) -> tuple[int, ...]:
@@ -63,7 +65,19 @@ class Checkpoints:
         # Whoever has published the withdrawn checkpoint deletes it.
         if self._journal.hard.durable in self._nodes.committed.withdrawn:
             self._journal.update(durable=None)
+        if self._nodes.went_back(report):
+            self._follow_back(report.phases.began_step)
         self.commit.hear(report)
+
+    def _follow_back(self, step: int) -> None:
+        """The ranks train from ``step``, so an old checkpoint of a later step does not count."""
+        hard = self._journal.hard
+        saved = hard.durable
+        if saved is not None and saved.epoch < hard.epoch and saved.step > step:
+            self._journal.update(durable=None)
+        if self._followed_epoch != hard.epoch:
+            self._followed_epoch = hard.epoch
+            self.resume_from(VersionId(hard.epoch, step))
 
     def resume_from(self, start: VersionId) -> None:
         """A new generation begins at ``start``, and inherits the request that is still open."""

@@ -43,6 +43,7 @@ class Entry:
     forming: bool  # a roll call follows
     position: bytes | None = None  # of another group, from which this one continues
     fetched_bytes: int = 0
+    branch: int = 0  # the number of the branch, if the fleet starts from this group's state
 
 
 class DilocoLink:
@@ -51,6 +52,7 @@ class DilocoLink:
     Args:
         untrained: for joining groups, the parameters that have no outer state.
         stopping: whether a graceful stop was requested.
+        step: returns the step of the newest exchange in this group's outer state.
     """
 
     def __init__(
@@ -62,12 +64,13 @@ class DilocoLink:
         own: Trainer,
         untrained: Callable[[], Tensors | None],
         stopping: Callable[[], bool],
+        step: Callable[[], int] = lambda: -1,
     ) -> None:
         self._config, self._outer, self._group = config, outer, place.group
         self._untrained, self._stopping = untrained, stopping
         self._end_s = math.inf  # when this group leaves at the latest
         settings = FleetSettings(_QUANTISED_RING if outer.quantisation else RingSettings())
-        self.connection = FleetConnection(place, terms, self._ending, settings)
+        self.connection = FleetConnection(place, terms, self._ending, settings, step)
         paced_steps = config.inner_steps if config.own_pace else 0
         self.exchanger = Exchanger(self.connection, outer, own, paced_steps)
         self.donor = Donor(self.exchanger, untrained)
@@ -87,9 +90,10 @@ class DilocoLink:
         link.formation.require_equal("outer step", -1 if found is None else found[0].count)
         record, forming = found or (progress.record, True)
         if found is None:
-            history = record.history or f"{link.fleet.access.identity.incarnation:x}"
+            incarnation = link.fleet.access.identity.incarnation
+            history = record.history or f"{incarnation:x}"
             progress.record = exchanger.record = replace(record, history=history)
-            return Entry(progress, forming)
+            return Entry(progress, forming, branch=incarnation)
         if progress.can_resume(self._group, record):
             if progress.record.history != record.history:
                 self._keep_preview(progress.pending)
@@ -109,7 +113,7 @@ class DilocoLink:
     def settle(self, *, forming: bool) -> tuple[Record, Record] | None:
         """Serve the state from now on.  In a new fleet: its roll call, and the newest record."""
         self.exchanger.announce(forming=forming)
-        self.connection.server.settle()
+        self.connection.settle()
         if not forming:
             return None
         return self.exchanger.run(Header(Purpose.ROLL_CALL)), self.exchanger.record

@@ -23,6 +23,7 @@ from ftrain.comms.errors import FleetLeftError, PeerLostError, RunEndedError, Se
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.extensions.replicas.adoption import GroupHistory
 from ftrain.runtime.extensions.replicas.connection import FleetPlace
 from ftrain.runtime.extensions.replicas.diloco.exchange import unequal_steps
 from ftrain.runtime.extensions.replicas.diloco.fragments import (
@@ -102,6 +103,7 @@ class DilocoStrategy(ReplicaStrategy):
         signature = self._fixed, 1 if config.mixed else place.ranks, self._sharding
         training.attach(_OUTGOING, outgoing, str(signature))
         self._progress = Progress()
+        self._history = GroupHistory(place, context.note)
         self._stopwatch = Stopwatch()
         self._pace = OwnPace(self._run, self._schedule, self._report) if config.own_pace else None
         self._joined_at = -1  # step at which this group took the outer weights
@@ -123,7 +125,8 @@ class DilocoStrategy(ReplicaStrategy):
     def state(self) -> dict[str, Any]:
         """The position in the schedule, and the settings that it depends on."""
         progress = msgspec.json.encode(self._progress)
-        return {"diloco": progress, "settings": self._fixed, **self._end_state()}
+        own = {"diloco": progress, "settings": self._fixed}
+        return own | self._end_state() | self._history.state()
 
     # ---- joining
 
@@ -131,6 +134,7 @@ class DilocoStrategy(ReplicaStrategy):
         """Continue from this group's own state if it has missed no exchange, else from theirs."""
         self._load_own_end(saved)
         self._load(saved)
+        self._history.load(saved, self._run.step)
         run, place, done = self._run, self._place, self._synced
         batch = run.data.group_batch()
         own = Trainer(place.group, batch, self._config.samples_per_step or batch)
@@ -177,8 +181,16 @@ class DilocoStrategy(ReplicaStrategy):
         if config.mixed:
             setting = f"diloco.{'own_pace' if config.own_pace else 'mixed_sizes'} (here true)"
             place = replace(place, ranks=1, store="", size_setting=setting)
-        untrained, stopping = lambda: self._untrained.tensors, self._context.stopping
-        return DilocoLink(place, self._terms(), config, self._outer, own, untrained, stopping)
+        return DilocoLink(
+            place,
+            self._terms(),
+            config,
+            self._outer,
+            own,
+            lambda: self._untrained.tensors,
+            self._context.stopping,
+            lambda: self._progress.record.step,
+        )
 
     def _load(self, saved: Mapping[str, Any]) -> None:
         run = self._run
@@ -229,6 +241,8 @@ class DilocoStrategy(ReplicaStrategy):
             lambda: self._link.enter(self._progress, run.step, self._context.note), Entry
         )
         self._progress = entry.progress
+        if entry.branch:
+            self._history.begin_branch(entry.branch, run.step)
         if entry.position is not None:
             self._adopt(entry.position, entry.fetched_bytes)
         progress = self._progress
@@ -246,7 +260,9 @@ class DilocoStrategy(ReplicaStrategy):
     def _adopt(self, position: bytes, fetched_bytes: int) -> None:
         """Continue where another group stands, from the outer weights."""
         run, own_step, alike = self._run, self._run.step, not self._config.mixed
+        shared_step = self._progress.record.step
         theirs = run.load_from_peer(position, self._place.group, optimizer_state=False, alike=alike)
+        self._history.adopt(theirs, run.step, own_step=own_step, shared_step=shared_step)
         self._load_end(theirs)
         self._progress = progress = msgspec.json.decode(theirs["diloco"], type=Progress)
         progress.since = [run.step] * self._config.fragments
