@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.comms.errors import FleetLeftError
 from ftrain.comms.protocol.messages import (
     CheckOutcome,
     Phases,
@@ -44,6 +45,8 @@ from ftrain.recovery.protocol.restart_check import alarm
 _SECOND_NS = 1_000_000_000
 _MORE = "`ftrain report` lists all"
 _LATE_DETECTION_S = 2.0  # then the restart's time alone would understate the pause
+# A replica group restarts to join again.  The incident's line says why, and the script has no part.
+_LEFT_FLEET = f"{FleetLeftError.__module__}.{FleetLeftError.__name__}:"
 _TRACEBACKS_MAX = 16  # shown for one generation
 # A traceback up to the end of its last frame, which leaves the error's type and message.
 _STACK = re.compile(r'(?s:.*)^  File ".*\n(?:    .*\n)*', re.MULTILINE)
@@ -457,6 +460,7 @@ class Tracebacks:
             if (
                 is_script_error(failure)
                 and failure.traceback  # a rank that aborted has printed its error itself
+                and not failure.cause.startswith(_LEFT_FLEET)
                 and _root_cause_order(failure)[0] == _root_cause_order(failures[0])[0]
             ):
                 raised.setdefault(failure.traceback, []).append(failure.rank)

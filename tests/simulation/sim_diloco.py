@@ -155,7 +155,8 @@ class Group:
 
     def update(self):
         world, run, schedule, self.doing = self.world, self.run, self.schedule, "training"
-        self.pace.plan_update(lambda: self.attendance.must_hurry(schedule.until_due(run.step)))
+        left = schedule.until_due(run.step, world.last_step)
+        self.pace.plan_update(lambda: self.attendance.must_hurry(left))
         self.pace.begin_update()
         first, total = next(self.pace._turns())
         world.check_samples(self, first, total)

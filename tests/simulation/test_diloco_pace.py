@@ -57,6 +57,7 @@ MUTANTS = {
         "True",
         0,
     ),
+    "the run's end is no exchange": (Schedule, "until_due", "last_step is None", "True", 1420),
     "plans ignore speed": (pacing, "planned", "steps * fastest_s / times[group]", "steps", 0),
     "plans follow noise": (pacing, "planned", "kept > 0", "False", 13),
     "plans never change": (pacing, "planned", "kept > 0 and", "0 < kept < steps or", 0),
@@ -105,6 +106,10 @@ def test_a_schedule_with_a_deadline_shorter_than_the_overlap():
     case = draw(937646577)
     assert case.deadline_s < case.schedule.overlap * min(case.steps_s), "choose another seed"
     assert World(case).run()["steady"]
+
+
+def test_a_steady_group_trains_its_last_step_while_a_faster_one_waits_for_the_final_sync():
+    assert World(draw(1420)).run()["steady"]
 
 
 @pytest.mark.parametrize("deadline_s", [0.5, 1.2, 60.0])  # the overlap takes 2 s

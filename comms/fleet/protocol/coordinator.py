@@ -192,9 +192,7 @@ class FleetCoordinator:
             self._outbox.add(message.peer)  # if it says this again, it has not heard the answer
             if self._peers.accept(message):
                 self._check_number(message)
-                if message.peer % self._width == 0:
-                    group = Member(message.peer // self._width, message.incarnation)
-                    self._steps.hear(group, message.state, leaving=message.leaving)
+                self._hear_step(message)
                 if message.ended_s > self._hard.ended_s:
                     self._hard = replace(self._hard, ended_s=message.ended_s)
         self._unheeded = True
@@ -245,6 +243,14 @@ class FleetCoordinator:
             self.refuse(status.peer, status.incarnation, "it speaks of a change that never was")
         else:
             self._hard = replace(self._hard, number=min(max(claimed), NUMBER_MAX // 2))
+
+    def _hear_step(self, status: PeerStatus) -> None:
+        if status.peer % self._width:
+            return
+        group = Member(status.peer // self._width, status.incarnation)
+        began = self._steps.hear(group, status.state, leaving=status.leaving)
+        if began and self._is_in(group, self._hard.view):
+            self._steps.view_changed((), {*self._hard.view.numbers})
 
     def _concerns(self, member: Member) -> bool:
         """Whether it matters that a member is gone."""
@@ -357,9 +363,11 @@ class FleetCoordinator:
             return
         stays = tuple(member for member in members if not self._peers.leaves(member))
         joiners = self._joiners()
-        if stays and len(stays) < len(members):
+        if len(stays) < len(members) and self._send_back(stays):
+            self._halt("the replica groups with the fleet's state leave")
+        elif stays and len(stays) < len(members):
             self._prepare(stays)  # alone: who leaves may do so in the middle of a round
-        elif joiners:
+        elif joiners and (stays or not self._lacks_state(joiners)):
             self._prepare((*stays, *joiners))
         elif (wanted := self._router.wanted(stays)) != members:
             self._prepare(wanted, ordered=True)
@@ -387,6 +395,8 @@ class FleetCoordinator:
         if not self._all_at(survivors, Stage.HALTED):
             self._give_up_unstoppable(survivors)
             return
+        if len(survivors) < len(base.members) and self._send_back(survivors):
+            survivors = ()
         trusted, unconnected = True, []
         if len(survivors) == len(base.members):
             links = self._link_faults.corrupt_links(survivors, self._hard.view.number)
@@ -496,6 +506,21 @@ class FleetCoordinator:
         self._next = View()
         self._hard = replace(self._hard, number=self._hard.number + 1)
         self._enter(Phase.STEADY if self._hard.view.number else Phase.GATHERING)
+        return True
+
+    def _lacks_state(self, members: Sequence[Member]) -> bool:
+        """Whether a fleet of only these would have to wait for a group with newer state."""
+        return bool(self._limits.join_ticks and self._steps.missing({m.member for m in members}))
+
+    def _send_back(self, members: Sequence[Member]) -> bool:
+        """Have the ``members`` that are left join again, if the newest state has gone before they
+        got it.  They would go on from their own at once; returns whether that was so."""
+        if not self._lacks_state(members):
+            return False
+        for member in members:
+            for peer in self._peers.numbers(member):
+                why = "the groups with the fleet's state went before it had that: it joins again"
+                self._peers.give_up(peer, member.incarnation, why)
         return True
 
     def _refuse_joiners(self, joiners: Sequence[Member]) -> None:

@@ -28,19 +28,21 @@ class KnownSteps:
             self._changed = False
         return self._stored
 
-    def hear(self, group: Member, state: GroupState, *, leaving: bool) -> None:
-        """Take what a group says about its state."""
+    def hear(self, group: Member, state: GroupState, *, leaving: bool) -> bool:
+        """Take what a group says about its state; returns whether it has begun to train."""
         before = self._known.get(group.member)
         if state.step < 0:
-            return
-        # What a crash has cost it since its snapshot is not worth waiting for.
-        is_known = before and (state.restarted or before.incarnation == group.incarnation)
-        if is_known and not state.trains:
-            return
+            return False
         now = KnownStep(group.member, group.incarnation, state.step, state.trains and not leaving)
+        if before is not None and not state.trains:
+            if before.incarnation == group.incarnation:
+                return False
+            if state.restarted:  # the steps since its snapshot are not worth waiting for
+                now = replace(now, step=max(now.step, before.step), training=before.training)
         self._known[group.member] = now
-        still_trains = before is not None and before.training and now.training
+        still_trains = state.trains and before is not None and before.training and now.training
         self._changed |= now != before and not still_trains
+        return state.trains and now.training and not still_trains
 
     def view_changed(self, before: Collection[int], members: Collection[int]) -> None:
         """The groups ``before`` have become ``members``."""

@@ -323,7 +323,7 @@ class DilocoStrategy(ReplicaStrategy):
             pace.plan_update(self._must_hurry)
 
     def _must_hurry(self) -> bool:
-        left = self._schedule.until_due(self._run.step)
+        left = self._schedule.until_due(self._run.step, self._run.total_steps)
         with self._context.waiting():
             return self._leader.decide(lambda: self._link.must_hurry(left), bool)
 

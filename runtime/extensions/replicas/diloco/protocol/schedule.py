@@ -33,11 +33,15 @@ class Schedule:
         turn = -(-offset * self.fragments // self.inner_steps)
         return turn - 1 if turn * self.inner_steps // self.fragments == offset else None
 
-    def until_due(self, step: int) -> int:
-        """Optimizer steps from the boundary ``step`` to the start of the next exchange."""
+    def until_due(self, step: int, last_step: int | None = None) -> int:
+        """Optimizer steps from the boundary ``step`` to the start of the next exchange, which is
+        the final one if the run's ``last_step`` comes first."""
         offset = step // self.accumulate % self.inner_steps
         turn = -(-(offset + 1) * self.fragments // self.inner_steps)
-        return turn * self.inner_steps // self.fragments - offset
+        scheduled = turn * self.inner_steps // self.fragments - offset
+        if last_step is None:
+            return scheduled
+        return min(scheduled, -((step - last_step) // self.accumulate))
 
     def trains(self, step: int, steps: int) -> bool:
         """Whether ``step`` is one of a group that trains ``steps`` of a round's optimizer steps;

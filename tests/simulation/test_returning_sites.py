@@ -1,0 +1,84 @@
+"""No site's newer work is given up for older, in whatever order a fleet's sites go and return."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from sim_sites import FAULTS, World, draw, failure, shrink
+from test_diloco_pace import mutate
+
+from ftrain.checkpoint.storage.retention import Retention
+from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
+from ftrain.comms.fleet.protocol.history import Position
+from ftrain.comms.fleet.protocol.known_steps import KnownSteps
+from ftrain.comms.fleet.protocol.peer import FleetPeer
+from ftrain.runtime.extensions.replicas.adoption import GroupHistory
+
+OUTCOMES = ("waited", "gave up waiting", "older state", "another history", "ordinary loss")
+
+# The function, its text, the mistake, and a seed that catches it.
+MUTANTS = {
+    "nobody is awaited": (FleetCoordinator, "_gathering", "not awaits_state", "True", 0),
+    "the wait has no end": (FleetCoordinator, "_gathering", "self._limits.join_ticks", "1e9", 0),
+    "steps are not stored": (FleetCoordinator, "__init__", "(self._hard.steps)", "()", 0),
+    "joiners replace the last members": (
+        FleetCoordinator,
+        "_steady",
+        "not self._lacks_state(joiners)",
+        "True",
+        0,
+    ),
+    "a joiner outlives its donor": (FleetCoordinator, "_halting", "survivors = ()", "pass", 0),
+    "a lost group stays the last": (FleetCoordinator, "_grant", "self._steps.view_changed", "max", 0),
+    "who trained last is not awaited": (KnownSteps, "missing", "one.training or ", "", 0),
+    "who left further on is not awaited": (KnownSteps, "missing", "one.step > enough", "False", 0),
+    "a few steps are awaited": (KnownSteps, "missing", "FEW_STEPS", "0", 0),
+    "a crash counts as a lost disk": (KnownSteps, "hear", "state.restarted", "False", 0),
+    "a lost disk counts as a crash": (KnownSteps, "hear", "state.restarted", "True", 0),
+    "a restart hides later steps": (KnownSteps, "hear", "max(now.step, ", "(", 0),
+    "a group is awaited again": (KnownSteps, "begin", "del self._known[one.member]", "pass", 0),
+    "a peer keeps its step to itself": (FleetPeer, "_change", ", state=self._state", "", 0),
+    "nothing is pinned": (GroupHistory, "_keep", "store.pin(key)", "pass", 0),
+    "a start begins no branch": (GroupHistory, "begin_branch", "number,", "0,", 0),
+    "a joiner keeps its history": (GroupHistory, "adopt", "self.load(theirs, step)", "pass", 0),
+    "every crash is reported": (GroupHistory, "_keep", "is_ordinary_loss(", "not all and (", 0),
+    "only the step counts": (Position, "_branch_ends", "starts[1:]", "[self.step] * 99", 0),
+    "retention goes by generation": (Retention, "kept", "self.highest", "False", 0),
+}
+
+
+def simulate(seeds):
+    seen = Counter()
+    for seed in seeds:
+        try:
+            seen += World(draw(seed)).run()
+        except AssertionError as error:
+            error.add_note(f"shrunk: {shrink(draw(seed))}")
+            raise
+    return seen
+
+
+def test_a_few_schedules():
+    assert simulate(range(3))["catching up"]
+
+
+@pytest.mark.slow
+def test_many_schedules_with_every_kind_of_fault():
+    seen = simulate(range(3, 150))
+    print(seen)
+    assert min(seen[kind] for kind in (*FAULTS, "kept the highest", "ordinary crash")) >= 100
+    assert min(seen[kind] for kind in OUTCOMES) >= 5
+
+
+@pytest.mark.fresh_seed
+def test_fresh_schedules(fresh_seed):
+    simulate(range(fresh_seed, fresh_seed + 100))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mistake_is_caught(name, monkeypatch):
+    *change, known = MUTANTS[name]
+    mutate(monkeypatch, *change)
+    assert any(failure(draw(seed)) for seed in (known, *range(300)))
