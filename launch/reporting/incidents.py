@@ -80,7 +80,7 @@ class IncidentRecord:
     restart_s: float  # noticed -> every rank completed its first step
     noticed_ns: int  # CLOCK_MONOTONIC of the coordinator's host
     phases_s: dict[str, float]  # end of each phase, in seconds after the fault was noticed
-    healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
+    healed_step: int = 0  # of a state that other replica groups gave it; 0: none did
     progress_known: bool = True  # False: the script runs no Session loop
     own_checkpoint_step: int = 0  # of the script's own checkpoint, if the ranks continue from it
     in_place: bool = False  # the ranks kept their processes

@@ -382,8 +382,8 @@ def left_behind_text(run_dir: Path, launched: Collection[Path]) -> str:
     if step <= 0 or any(_newest_checkpoint(own)[0] >= step for own in launched):
         return ""
     return (
-        f"{path} has saved step {step}, further than any group of this launch, which trains without"
-        " it: to resume from there, stop and launch that group too (fleet.group, --replica-groups)"
+        f"{path} has saved step {step}, further than any group of this launch, which can't use it:"
+        " to resume from there, stop and launch that group too (fleet.group, --replica-groups)"
     )
 
 

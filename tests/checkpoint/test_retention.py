@@ -17,6 +17,14 @@ def test_keep_last_orders_by_fence_and_then_by_step() -> None:
     assert policy.kept([]) == frozenset()
 
 
+def test_a_job_keeps_its_highest_step_until_a_newer_checkpoint_has_reached_it() -> None:
+    versions = [(1, 800), (1, 900), (2, 50), (2, 60), (2, 70)]
+    policy = Retention.of_job(2)
+    assert policy.kept(versions) == {(1, 900), (2, 60), (2, 70)}
+    assert policy.kept([*versions, (2, 900)]) == {(2, 70), (2, 900)}
+    assert policy.kept([]) == frozenset()
+
+
 def test_a_generator_is_used_once() -> None:
     assert Retention(1).retired((1, step) for step in range(4)) == {(1, 0), (1, 1), (1, 2)}
 

@@ -65,12 +65,10 @@ class Step:
 
     def common(self, other):
         """The last step that has led to both."""
-        while self is not other and self.number and other.number:
-            if self.number < other.number:
-                other = other.parent
-            else:
-                self = self.parent  # noqa: PLW0642
-        return self.number if self is other else 0
+        own = self
+        while own is not other and own.number and other.number:
+            own, other = (own, other.parent) if own.number < other.number else (own.parent, other)
+        return own.number if own is other else 0
 
 
 @dataclass(frozen=True)

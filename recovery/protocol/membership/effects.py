@@ -184,7 +184,7 @@ class Incident:
     phases: tuple[tuple[int, Phases], ...]  # by node
     formation: Formation  # that replaced it
     steps_recomputed: int
-    healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
+    healed_step: int = 0  # of a state that other replica groups gave it; 0: none did
     progress_known: bool = True  # False: no Session loop, so `steps_recomputed` means nothing
     samples_lost: int = 0  # in skipped batches
     timed_out: bool = False  # it was planned, but no step ended in time to be saved

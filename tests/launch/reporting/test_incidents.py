@@ -113,6 +113,13 @@ def test_consequences_are_not_shown() -> None:
     assert tracebacks.take(3) == ["rank 1 (node 0) raised:\nG"]
 
 
+def test_a_group_that_has_to_join_its_fleet_again_shows_no_traceback() -> None:
+    tracebacks = Tracebacks()
+    left = "ftrain.comms.errors.FleetLeftError: the fleet goes on without it: it has to join again"
+    tracebacks.add(1, 0, [raised(0, "T", 2, left)])
+    assert tracebacks.take(1) == []
+
+
 def test_account_survives_the_coordinator(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     log = EventLog(path, 1 << 20)
