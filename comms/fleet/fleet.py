@@ -98,8 +98,9 @@ class Fleet:
         terms: pairs of a name and a value, as text. A member whose pairs differ is refused.
         launch: identifies this peer's launch. Another launch can't replace a live peer.
         ending: returns whether this peer is about to leave, and so waits for no more members.
-        settings, group_state: internal.
+        settings: internal.
         on_traffic: called with :meth:`traffic` on every tick, from another thread.
+        group_state: internal.
 
     Attributes:
         ended_s: set it to the Unix time of the run's last step before leaving, so that later
@@ -213,6 +214,10 @@ class Fleet:
     def too_few(self) -> bool:
         """Whether this peer's view has fewer members than an operation needs."""
         return self._waiting
+
+    def report_state(self) -> None:
+        """Pass ``group_state`` on now, instead of at the next tick."""
+        self._link.call(partial(self._machine.holds, self._group_state()))
 
     def tell_of_absence(self, tell: Callable[[str], None]) -> None:
         """Report from another thread when an outage lasts long, and when it ends."""
@@ -369,7 +374,7 @@ class Fleet:
         """Finish the open operations and leave. The other members continue without this one from
         the first operation that nobody has started.
         """
-        self._link.call(partial(self._machine.holds, self._group_state()))
+        self.report_state()
         self._link.call(partial(self._machine.leave, ended_s=self.ended_s))
         with self._changed:
             self._changed.wait_for(lambda: self._error is not None, timeout_s)

@@ -320,6 +320,8 @@ class RunState:
         if alike or self.data.follows_steps:
             self.data.load_from_peer(small["data"])
         self.dataset.follow_peer(small)
+        if small["step"] < self.step:  # against its own later losses, the next one would be a spike
+            self.restored_spikes = {}
         self._load_position(small)
         fleet: Mapping[str, Any] = small["fleet"]
         return fleet

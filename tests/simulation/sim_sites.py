@@ -6,6 +6,7 @@ product's.  The truth is a tree with one node for each step that was trained.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace
@@ -52,6 +53,10 @@ def draw(seed):
     for _ in range(45):
         struck = rng.sample(range(sites), rng.choice([1, 1, 1, sites]))
         faults.append((rng.randrange(FAULT_TICKS), *rng.choices(FAULTS, WEIGHTS), tuple(struck)))
+    for tick, kind, _ in faults[:]:  # the others go while a site joins
+        if kind == "start" and rng.random() < 0.4:
+            ending = rng.choice(["stop", "kill", "crash"])
+            faults.append((tick + rng.randrange(14), ending, (rng.randrange(sites),)))
     intervals = rng.choice([1, 1, 8, 30]), rng.choice([3, 25]), rng.choice([7, 40])
     return Case(seed, sites, rng.random() < 0.3, *intervals, tuple(sorted(faults)))
 
@@ -157,6 +162,7 @@ class Site:
         self.incarnation = world.now * 10 + self.number + 10
         self.machine = peer.FleetPeer(Place(self.number, self.incarnation, "", "", ""), state=state)
         self.members, self.up, self.down = (), deque(), deque()
+        self.settled_sequence = math.inf  # later messages were sent with the fleet's state
         self.trains, self.restart_at, self.fetched_ticks = False, None, 0
 
     def end(self):
@@ -195,6 +201,7 @@ class Site:
         if machine is None:
             return
         if self.trains:
+            self.settled_sequence = min(self.settled_sequence, machine.status.sequence)
             machine.holds(GroupState(self.shared_step, trains=True))
         if self.stopping_since is not None:
             machine.leave()
@@ -349,7 +356,7 @@ class World:
         number, is_new = site.number, self.heard.get(site.number) != status.incarnation
         self.heard[number] = status.incarnation
         site.asks_to_join = not (status.view or status.leaving)
-        if status.state.trains:
+        if site.trains and status.sequence > site.settled_sequence:
             self.heard_training[number] = status.incarnation
             self.reached[number] = site.shared_step
             (self.unaccounted.discard if status.leaving else self.unaccounted.add)(number)

@@ -29,7 +29,8 @@ MUTANTS = {
         "True",
         0,
     ),
-    "a joiner outlives its donor": (FleetCoordinator, "_halting", "survivors = ()", "pass", 0),
+    "a joiner outlives its donor": (FleetCoordinator, "_halting", "self._send_back(", "not all and (", 0),
+    "a joiner stays when its donor leaves": (FleetCoordinator, "_holding", "self._send_back(", "not all and (", 0),
     "a lost group stays the last": (
         FleetCoordinator,
         "_grant",

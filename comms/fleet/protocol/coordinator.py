@@ -363,9 +363,7 @@ class FleetCoordinator:
             return
         stays = tuple(member for member in members if not self._peers.leaves(member))
         joiners = self._joiners()
-        if len(stays) < len(members) and self._send_back(stays):
-            self._halt("the replica groups with the fleet's state leave")
-        elif stays and len(stays) < len(members):
+        if stays and len(stays) < len(members):
             self._prepare(stays)  # alone: who leaves may do so in the middle of a round
         elif joiners and (stays or not self._lacks_state(joiners)):
             self._prepare((*stays, *joiners))
@@ -379,6 +377,10 @@ class FleetCoordinator:
     def _holding(self) -> None:
         holders = tuple({*self._hard.view.members, *self._next.members})
         if not self._put_off() and self._all_at(holders, Stage.HELD):
+            shrinks = len(self._next.members) < len(self._hard.view.members)
+            if shrinks and self._send_back(self._next.members):
+                self._halt("the replica groups with the fleet's state leave")
+                return
             if liars := ahead(self._peers.of(self._hard.view.members)):
                 why = f"it has begun more than {AHEAD_MAX} operations before the others"
                 self.refuse(liars[0].peer, liars[0].incarnation, why)
@@ -510,7 +512,8 @@ class FleetCoordinator:
 
     def _lacks_state(self, members: Sequence[Member]) -> bool:
         """Whether a fleet of only these would have to wait for a group with newer state."""
-        return bool(self._limits.join_ticks and self._steps.missing({m.member for m in members}))
+        may_wait = self._limits.join_ticks and not self._hard.ended_s
+        return bool(may_wait and self._steps.missing({one.member for one in members}))
 
     def _send_back(self, members: Sequence[Member]) -> bool:
         """Have the ``members`` that are left join again, if the newest state has gone before they
@@ -561,8 +564,14 @@ class FleetCoordinator:
         }
         lost = {*old.lost, *dropped} - {*view.numbers} if old.members else set()
         view = replace(view, lost=tuple(sorted(lost)))
-        ended_s = self._hard.ended_s
-        self._hard = FleetHard(view.number, view, before, tuple(seen.values()), ended_s=ended_s)
+        self._hard = replace(
+            self._hard,
+            number=view.number,
+            view=view,
+            before=before,
+            seen=tuple(seen.values()),
+            halting=False,
+        )
         self._steps.view_changed({*old.numbers}, {*view.numbers})
         self._next = View()
         self._enter(Phase.INSTALLING)

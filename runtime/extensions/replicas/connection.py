@@ -137,6 +137,7 @@ class FleetConnection:
         """This rank has the fleet's state: serve it to others, and tell the coordinator."""
         self.server.settle()
         self._trains = True
+        self.fleet.report_state()
 
     def close(self, leave_s: float | None = None) -> None:
         """Disconnect; with ``leave_s``, first try for so long to leave in order."""

@@ -91,7 +91,8 @@ def adopt_older_state(sites, first, newest):
     (sent,) = sites.sent(1, "adoption")
     assert sent["data"]["step"] == began
     assert sent["data"]["own_step"] == sent["data"]["pinned_step"] == newest
-    assert sent["text"] in second.shown
+    assert second.events("adoption")[0]["text"] in second.shown
+    assert not second.events("spike")
     return sent
 
 
@@ -99,7 +100,7 @@ def adopt_older_state(sites, first, newest):
 def test_the_fleet_waits_for_the_last_site_which_keeps_its_work_when_it_comes_too_late(tmp_path):
     sites = Sites(tmp_path, "sync")
     older, newest = sites.part()
-    with sites.launch(0, "fleet.join_timeout_s=13") as first:
+    with sites.launch(0, "fleet.join_timeout_s=6") as first:
         shown(first, rf"waiting for replica group 1, which trained last.* have step {older};")
         shown(first, "no longer waits for replica group 1(.|\n)*the fleet begins")
         assert adopt_older_state(sites, first, newest)["data"]["common_step"] == older
