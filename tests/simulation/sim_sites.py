@@ -394,7 +394,8 @@ class World:
             return
         for site in sites:
             site.fetched_ticks += 1
-            if not site.trains and site.fetched_ticks > 3:
+            stays = any(one.stopping_since is None for one in donors)
+            if not site.trains and site.fetched_ticks > 3 and stays:
                 site.adopt(donors[0])
         if all(one.trains and one.stopping_since is None for one in sites):
             weights = Step(sites[0].weights.number + 1, sites[0].weights)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from sim_sites import FAULTS, World, draw, failure, shrink
+from sim_sites import FAULTS, Case, World, draw, failure, shrink
 from test_diloco_pace import mutate
 
 from ftrain.checkpoint.storage.retention import Retention
@@ -17,7 +17,11 @@ from ftrain.runtime.extensions.replicas.adoption import GroupHistory
 
 OUTCOMES = ("waited", "gave up waiting", "older state", "another history", "ordinary loss")
 
-# The function, its text, the mistake, and a seed that catches it.
+# Site 1 trains on alone and crashes.  It is stopped just when the fleet is about to begin again.
+ALONE = ((45, "stop", (0,)), (746, "crash", (1,)), (1002, "start", (0,)), (1004, "stop", (1,)))
+STOPPED_AT_THE_START = Case(32, 2, False, 1, 25, 40, ALONE)
+
+# The function, its text, the mistake, and a seed or a case that catches it.
 MUTANTS = {
     "nobody is awaited": (FleetCoordinator, "_gathering", "not awaits_state", "True", 0),
     "the wait has no end": (FleetCoordinator, "_gathering", "self._limits.join_ticks", "1e9", 0),
@@ -29,8 +33,20 @@ MUTANTS = {
         "True",
         0,
     ),
-    "a joiner outlives its donor": (FleetCoordinator, "_halting", "self._send_back(", "not all and (", 0),
-    "a joiner stays when its donor leaves": (FleetCoordinator, "_holding", "self._send_back(", "not all and (", 0),
+    "a joiner outlives its donor": (
+        FleetCoordinator,
+        "_halting",
+        "self._send_back(",
+        "not all and (",
+        0,
+    ),
+    "a joiner stays when its donor leaves": (
+        FleetCoordinator,
+        "_holding",
+        "self._send_back(",
+        "not all and (",
+        0,
+    ),
     "a lost group stays the last": (
         FleetCoordinator,
         "_grant",
@@ -43,7 +59,13 @@ MUTANTS = {
     "a few steps are awaited": (KnownSteps, "missing", "FEW_STEPS", "0", 0),
     "a crash counts as a lost disk": (KnownSteps, "hear", "state.restarted", "False", 0),
     "a lost disk counts as a crash": (KnownSteps, "hear", "state.restarted", "True", 0),
-    "a restart hides later steps": (KnownSteps, "hear", "max(now.step, ", "(", 0),
+    "a restart hides later steps": (
+        KnownSteps,
+        "hear",
+        "max(now.step, ",
+        "(",
+        STOPPED_AT_THE_START,
+    ),
     "a group is awaited again": (KnownSteps, "begin", "del self._known[one.member]", "pass", 0),
     "a peer keeps its step to itself": (FleetPeer, "_change", ", state=self._state", "", 0),
     "nothing is pinned": (GroupHistory, "_keep", "store.pin(key)", "pass", 0),
@@ -68,6 +90,7 @@ def simulate(seeds):
 
 def test_a_few_schedules():
     assert simulate(range(3))["catching up"]
+    assert failure(STOPPED_AT_THE_START) is None
 
 
 @pytest.mark.slow
@@ -88,4 +111,5 @@ def test_fresh_schedules(fresh_seed):
 def test_a_mistake_is_caught(name, monkeypatch):
     *change, known = MUTANTS[name]
     mutate(monkeypatch, *change)
-    assert any(failure(draw(seed)) for seed in (known, *range(300)))
+    first = known if isinstance(known, Case) else draw(known)
+    assert failure(first) or any(failure(draw(seed)) for seed in range(300))
