@@ -164,20 +164,23 @@ class Fleet:
         self._stalls, self._checking_until_s = StallDetector(self._settings.stall_s), 0.0
         self._link_reporter = LinkReporter(self._settings.report_s)
         self._machine = self._new_machine(terms, launch)
-        self._link = FleetLink(
+        self._link = self._new_link(coordinator)
+        if self._group_peers is None:
+            self._link.start()
+
+    def _new_link(self, coordinator: str | Callable[[], Awaitable[str]]) -> FleetLink:
+        return FleetLink(
             self._machine,
-            identity,
-            secret,
+            self.access.identity,
+            self.access.secret,
             find=coordinator if callable(coordinator) else finder(coordinator),
             perform=self._perform,
             on_tick=self._watch,
             refused=self._end,
             tick_s=self._settings.tick_s,
-            encrypt=encrypt,
+            encrypt=self.access.encrypt,
             from_inside=self.access.from_inside,
         )
-        if self._group_peers is None:
-            self._link.start()
 
     def _new_machine(self, terms: Terms, launch: str) -> FleetPeer:
         return FleetPeer(

@@ -402,7 +402,8 @@ class World:
             for site in sites:
                 site.weights = weights
                 checkpoint = (weights.number + site.number) % self.case.checkpoint_steps == 0
-                if checkpoint or weights.number % self.case.snapshot_steps == 0:
+                due = (weights.number + 13 * site.number) % self.case.snapshot_steps == 0
+                if checkpoint or due:
                     site.save(checkpoint=checkpoint)
             if all(self.heard_training.get(one.number) == one.incarnation for one in sites):
                 self.reached |= {one.number: one.shared_step for one in sites}

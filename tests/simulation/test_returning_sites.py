@@ -20,32 +20,34 @@ OUTCOMES = ("waited", "gave up waiting", "older state", "another history", "ordi
 # Site 1 trains on alone and crashes.  It is stopped just when the fleet is about to begin again.
 ALONE = ((45, "stop", (0,)), (746, "crash", (1,)), (1002, "start", (0,)), (1004, "stop", (1,)))
 STOPPED_AT_THE_START = Case(32, 2, False, 1, 25, 40, ALONE)
+# The fleet begins from site 0's snapshot, which is 12 steps older than that of site 1.
+BOTH_CRASH = Case(2, 2, False, 1, 25, 40, ((127, "crash", (0, 1)),))
 
 # The function, its text, the mistake, and a seed or a case that catches it.
 MUTANTS = {
-    "nobody is awaited": (FleetCoordinator, "_gathering", "not awaits_state", "True", 0),
-    "the wait has no end": (FleetCoordinator, "_gathering", "self._limits.join_ticks", "1e9", 0),
-    "steps are not stored": (FleetCoordinator, "__init__", "(self._hard.steps)", "()", 0),
+    "nobody is awaited": (FleetCoordinator, "_gathering", "not awaits_state", "True", 1),
+    "the wait has no end": (FleetCoordinator, "_gathering", "self._limits.join_ticks", "1e9", 2),
+    "steps are not stored": (FleetCoordinator, "__init__", "(self._hard.steps)", "()", 1),
     "joiners replace the last members": (
         FleetCoordinator,
         "_steady",
         "not self._lacks_state(joiners)",
         "True",
-        0,
+        1,
     ),
     "a joiner outlives its donor": (
         FleetCoordinator,
         "_halting",
         "self._send_back(",
         "not all and (",
-        0,
+        9,
     ),
     "a joiner stays when its donor leaves": (
         FleetCoordinator,
         "_holding",
         "self._send_back(",
         "not all and (",
-        0,
+        13,
     ),
     "a lost group stays the last": (
         FleetCoordinator,
@@ -54,11 +56,11 @@ MUTANTS = {
         "max",
         0,
     ),
-    "who trained last is not awaited": (KnownSteps, "missing", "one.training or ", "", 0),
-    "who left further on is not awaited": (KnownSteps, "missing", "one.step > enough", "False", 0),
-    "a few steps are awaited": (KnownSteps, "missing", "FEW_STEPS", "0", 0),
-    "a crash counts as a lost disk": (KnownSteps, "hear", "state.restarted", "False", 0),
-    "a lost disk counts as a crash": (KnownSteps, "hear", "state.restarted", "True", 0),
+    "who trained last is not awaited": (KnownSteps, "missing", "one.training or ", "", 2),
+    "who left further on is not awaited": (KnownSteps, "missing", "one.step > enough", "False", 1),
+    "a few steps are awaited": (KnownSteps, "missing", "FEW_STEPS", "0", 1),
+    "a crash counts as a lost disk": (KnownSteps, "hear", "state.restarted", "False", 5),
+    "a lost disk counts as a crash": (KnownSteps, "hear", "state.restarted", "True", 22),
     "a restart hides later steps": (
         KnownSteps,
         "hear",
@@ -66,14 +68,20 @@ MUTANTS = {
         "(",
         STOPPED_AT_THE_START,
     ),
-    "a group is awaited again": (KnownSteps, "begin", "del self._known[one.member]", "pass", 0),
-    "a peer keeps its step to itself": (FleetPeer, "_change", ", state=self._state", "", 0),
-    "nothing is pinned": (GroupHistory, "_keep", "store.pin(key)", "pass", 0),
-    "a start begins no branch": (GroupHistory, "begin_branch", "number,", "0,", 0),
-    "a joiner keeps its history": (GroupHistory, "adopt", "self.load(theirs, step)", "pass", 0),
-    "every crash is reported": (GroupHistory, "_keep", "is_ordinary_loss(", "not all and (", 0),
-    "only the step counts": (Position, "_branch_ends", "starts[1:]", "[self.step] * 99", 0),
-    "retention goes by generation": (Retention, "kept", "self.highest", "False", 0),
+    "a group is awaited again": (KnownSteps, "begin", "del self._known[one.member]", "pass", 96),
+    "a peer keeps its step to itself": (FleetPeer, "_change", ", state=self._state", "", 1),
+    "nothing is pinned": (GroupHistory, "_keep", "store.pin(key)", "pass", 2),
+    "a start begins no branch": (GroupHistory, "begin_branch", "number,", "0,", 2),
+    "a joiner keeps its history": (GroupHistory, "adopt", "self.load(theirs, step)", "pass", 2),
+    "every crash is reported": (
+        GroupHistory,
+        "_keep",
+        "is_ordinary_loss(",
+        "not all and (",
+        BOTH_CRASH,
+    ),
+    "only the step counts": (Position, "_branch_ends", "starts[1:]", "[self.step] * 99", 2),
+    "retention goes by generation": (Retention, "kept", "self.highest", "False", 10),
 }
 
 
@@ -91,6 +99,7 @@ def simulate(seeds):
 def test_a_few_schedules():
     assert simulate(range(3))["catching up"]
     assert failure(STOPPED_AT_THE_START) is None
+    assert World(BOTH_CRASH).run()["ordinary loss"]
 
 
 @pytest.mark.slow
