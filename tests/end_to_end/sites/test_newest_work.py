@@ -160,7 +160,8 @@ def test_a_site_that_outlives_the_first_ones_disk_rejoins_and_gives_it_the_state
         shutil.rmtree(tmp_path / "a")
         seen = len(sites.rows(0))
         with sites.launch(0) as first:
-            wait_for(lambda: sites.rows(0)[seen:], 180)
+            sites.train_together()
+            wait_for(lambda: second.events("incident"), 180)  # its recovery is over
             stop(second, first)
     assert sites.rows(0)[seen]["step"] > LEAD / 2
     assert "it has to join again" in second.shown
