@@ -47,6 +47,14 @@ class Park(IntEnum):
     ABORT = 3  # some have failed: the others abort their collectives, and discard the step
 
 
+class FleetObstacle(IntEnum):
+    """What a replica group knows to be wrong with its fleet."""
+
+    NONE = 0
+    TOO_FEW = 1  # it has fewer groups than fleet.groups_min
+    NO_COORDINATOR = 2
+
+
 class RestoreLevel(StrEnum):
     """Where a generation's state comes from.  Compare with ``==``: callers may pass strings."""
 
@@ -344,6 +352,16 @@ class NodeStall:
 
 
 @dataclass(frozen=True, slots=True)
+class Adoption:
+    """A replica group has taken its fleet's state of ``step``, which lacks some of its own work."""
+
+    step: int
+    own_step: int
+    common_step: int  # the last one that has led to both states
+    pinned_step: int  # of its own checkpoint; 0: none
+
+
+@dataclass(frozen=True, slots=True)
 class StandbyState:
     """A spare's ranks have run the set-up for a generation, or have failed to."""
 
@@ -488,6 +506,7 @@ class NodeReport:
     unreachable: tuple[str, ...] = ()  # managers of nodes that it needs, which don't answer it
     left_loop: bool = False  # every local rank is past its training loop
     stall: NodeStall | None = None
+    fleet_obstacle: FleetObstacle = FleetObstacle.NONE
 
     @property
     def needs_reset(self) -> str:

@@ -1,0 +1,124 @@
+"""No site's newer work is given up for older, in whatever order a fleet's sites go and return."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from sim_sites import FAULTS, Case, World, draw, failure, shrink
+from test_diloco_pace import mutate
+
+from ftrain.checkpoint.storage.retention import Retention
+from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
+from ftrain.comms.fleet.protocol.history import Position
+from ftrain.comms.fleet.protocol.known_steps import KnownSteps
+from ftrain.comms.fleet.protocol.peer import FleetPeer
+from ftrain.runtime.extensions.replicas.adoption import GroupHistory
+
+OUTCOMES = ("waited", "gave up waiting", "older state", "another history", "ordinary loss")
+
+# Site 1 trains on alone and crashes.  It is stopped just when the fleet is about to begin again.
+ALONE = ((45, "stop", (0,)), (746, "crash", (1,)), (1002, "start", (0,)), (1004, "stop", (1,)))
+STOPPED_AT_THE_START = Case(32, 2, False, 1, 25, 40, ALONE)
+# The fleet begins from site 0's snapshot, which is 12 steps older than that of site 1.
+BOTH_CRASH = Case(2, 2, False, 1, 25, 40, ((127, "crash", (0, 1)),))
+
+# The function, its text, the mistake, and a seed or a case that catches it.
+MUTANTS = {
+    "nobody is awaited": (FleetCoordinator, "_gathering", "not awaits_state", "True", 1),
+    "the wait has no end": (FleetCoordinator, "_gathering", "self._limits.join_ticks", "1e9", 2),
+    "steps are not stored": (FleetCoordinator, "__init__", "(self._hard.steps)", "()", 1),
+    "joiners replace the last members": (
+        FleetCoordinator,
+        "_steady",
+        "not self._lacks_state(joiners)",
+        "True",
+        1,
+    ),
+    "a joiner outlives its donor": (
+        FleetCoordinator,
+        "_halting",
+        "self._send_back(",
+        "not all and (",
+        9,
+    ),
+    "a joiner stays when its donor leaves": (
+        FleetCoordinator,
+        "_holding",
+        "self._send_back(",
+        "not all and (",
+        13,
+    ),
+    "a lost group stays the last": (
+        FleetCoordinator,
+        "_grant",
+        "self._steps.view_changed",
+        "max",
+        0,
+    ),
+    "who trained last is not awaited": (KnownSteps, "missing", "one.training or ", "", 2),
+    "who left further on is not awaited": (KnownSteps, "missing", "one.step > enough", "False", 1),
+    "a few steps are awaited": (KnownSteps, "missing", "FEW_STEPS", "0", 1),
+    "a crash counts as a lost disk": (KnownSteps, "hear", "state.restarted", "False", 5),
+    "a lost disk counts as a crash": (KnownSteps, "hear", "state.restarted", "True", 22),
+    "a restart hides later steps": (
+        KnownSteps,
+        "hear",
+        "max(now.step, ",
+        "(",
+        STOPPED_AT_THE_START,
+    ),
+    "a group is awaited again": (KnownSteps, "begin", "del self._known[one.member]", "pass", 96),
+    "a peer keeps its step to itself": (FleetPeer, "_change", ", state=self._state", "", 1),
+    "nothing is pinned": (GroupHistory, "_keep", "store.pin(key)", "pass", 2),
+    "a start begins no branch": (GroupHistory, "begin_branch", "number,", "0,", 2),
+    "a joiner keeps its history": (GroupHistory, "adopt", "self.load(theirs, step)", "pass", 2),
+    "every crash is reported": (
+        GroupHistory,
+        "_keep",
+        "is_ordinary_loss(",
+        "not all and (",
+        BOTH_CRASH,
+    ),
+    "only the step counts": (Position, "_branch_ends", "starts[1:]", "[self.step] * 99", 2),
+    "retention goes by generation": (Retention, "kept", "self.highest", "False", 10),
+}
+
+
+def simulate(seeds):
+    seen = Counter()
+    for seed in seeds:
+        try:
+            seen += World(draw(seed)).run()
+        except AssertionError as error:
+            error.add_note(f"shrunk: {shrink(draw(seed))}")
+            raise
+    return seen
+
+
+def test_a_few_schedules():
+    assert simulate(range(3))["catching up"]
+    assert failure(STOPPED_AT_THE_START) is None
+    assert World(BOTH_CRASH).run()["ordinary loss"]
+
+
+@pytest.mark.slow
+def test_many_schedules_with_every_kind_of_fault():
+    seen = simulate(range(3, 150))
+    print(seen)
+    assert min(seen[kind] for kind in (*FAULTS, "kept the highest", "ordinary crash")) >= 100
+    assert min(seen[kind] for kind in OUTCOMES) >= 5
+
+
+@pytest.mark.fresh_seed
+def test_fresh_schedules(fresh_seed):
+    simulate(range(fresh_seed, fresh_seed + 100))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mistake_is_caught(name, monkeypatch):
+    *change, known = MUTANTS[name]
+    mutate(monkeypatch, *change)
+    first = known if isinstance(known, Case) else draw(known)
+    assert failure(first) or any(failure(draw(seed)) for seed in range(300))
