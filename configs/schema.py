@@ -75,6 +75,8 @@ class LaunchConfig:
     numa_binding: str = ""  # torch's affinity mode for the ranks; "": none
     duplicate_stdout_filters: tuple[str, ...] = ()  # matching lines also go to filtered_stdout.log
     duplicate_stderr_filters: tuple[str, ...] = ()
+    outage_timeout_s: float = 600.0  # the sum of the delays for an error that can pass; 0: none
+    outage_restarts: int | None = None  # see own_outage_restarts
 
     @property
     def may_start_over(self) -> bool:
@@ -82,6 +84,13 @@ class LaunchConfig:
         if self.start_over == "auto":
             return self.max_restarts != LaunchConfig().max_restarts
         return self.start_over == "continue"
+
+    @property
+    def own_outage_restarts(self) -> int:
+        """The restarts for an error that can pass; 0: they count towards ``max_restarts``."""
+        if self.outage_restarts is None:
+            return 10 if self.max_restarts == LaunchConfig().max_restarts else 0
+        return self.outage_restarts
 
     @property
     def node_range(self) -> range:

@@ -105,11 +105,13 @@ _BACKEND_TYPES = (
     *("Error", "IoException", "runtime_error", "system_error"),  # of C++
 )
 # Types in which no backend reports a failure, whatever their message mentions.
-_SCRIPT_TYPES = (
+SCRIPT_TYPES = (
     *("ValueError", "TypeError", "AssertionError", "KeyError", "IndexError", "AttributeError"),
     *("ImportError", "ModuleNotFoundError"),
 )
 _OWN_PORT = "server socket has failed to listen"
+# A DataLoader's copy of its worker's error.  It is a RuntimeError if the type takes more arguments.
+WORKER_ERROR = re.compile(r"Caught \w+ in (?:DataLoader worker process|pin memory thread)")
 
 _WATCHDOG = re.compile(r"(?:\[PG [^\]]*\] )?Process group watchdog thread terminated with exc")
 _MONITOR = re.compile(r"Terminating the process after attempting to dump debug info[^\n]*")
@@ -140,14 +142,15 @@ def error_type(text: str) -> str:
 def classify(text: str) -> ErrorClass:
     """The class of an error, given as ``"TypeName: message"``."""
     name = error_type(text)
-    if name in _SCRIPT_TYPES:
+    if name in SCRIPT_TYPES:
         return ErrorClass.OTHER
     if _OUT_OF_MEMORY.search(text):
         return ErrorClass.OUT_OF_MEMORY
     if _DEVICE.search(text) or _DEVICE_IN_NCCL.search(text) or name == "AcceleratorError":
         return ErrorClass.DEVICE
     if name in _PEER_TYPES or (name in _BACKEND_TYPES and _PEER.search(text)):
-        return ErrorClass.OTHER if _OWN_PORT in text else ErrorClass.PEER
+        is_own = _OWN_PORT in text or WORKER_ERROR.search(text)
+        return ErrorClass.OTHER if is_own else ErrorClass.PEER
     return ErrorClass.OTHER
 
 

@@ -260,6 +260,7 @@ class RankFailure:
     # kind=exit: the exception that the script had caught, or its message.  No decision reads it.
     error: str = ""
     request: StartRequest | None = None  # kind=new_start
+    transient: bool = False  # kind=exception or exit: the error can pass, as a server's outage does
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,8 @@ log_attempts: 20  # newest attempts whose logs are kept, besides the first three
 tee: "3"  # 0 none, 1 stdout, 2 stderr, 3 both, or per local rank: "0:1,1:3"
 redirects: "0"
 max_restarts: 3  # in a row without getting any further; the next failure ends the run
+outage_timeout_s: 600.0  # the sum of the delays between restarts for an error that can pass; 0: it fails like any other
+outage_restarts: null  # the restarts for such an error; 0: they count towards max_restarts; null: 10, or 0 if max_restarts is set
 run: auto  # which saved run to continue: auto, new (--new), continue (--continue), or a run's number
 resume_from: ""  # a glob of the script's own checkpoints
 resume_args: null  # added to its arguments if that matches, with {path} and {step} filled in

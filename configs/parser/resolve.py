@@ -75,7 +75,7 @@ def resolve(
         _check_ranges(config)
         _check_places(config)
         _check_resume(config)
-        config = _with_start_over(_without_disabled_features(config), overrides)
+        config = _with_max_restarts(_without_disabled_features(config), overrides)
     except ConfigError as error:
         message = _CREDENTIALS.sub("", _located(str(error), origins))
         if "notif" in message.lower():  # a webhook's whole URL is a credential
@@ -234,6 +234,8 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "launch.spares": _at_least(0),
     "launch.log_attempts": _at_least(1),
     "launch.max_restarts": _at_least(0),
+    "launch.outage_timeout_s": _at_least(0),
+    "launch.outage_restarts": _at_least(0),
     "launch.start_over": (lambda v: v in ("auto", "stop", "continue"), "auto, stop or continue"),
     "launch.run": (
         lambda v: re.fullmatch("auto|new|continue|[1-9][0-9]{0,8}", v) is not None,
@@ -469,12 +471,17 @@ def _check_resume(config: FtrainConfig) -> None:
         )
 
 
-def _with_start_over(config: FtrainConfig, overrides: Sequence[str]) -> FtrainConfig:
-    """Let a max_restarts override allow starting over; not a file, as ``--cfg job`` sets it."""
+def _with_max_restarts(config: FtrainConfig, overrides: Sequence[str]) -> FtrainConfig:
+    """Let a max_restarts override decide the keys whose default depends on whether it is set.
+
+    A file with the default value does not count, as ``--cfg job`` writes that.
+    """
     launch = config.launch
     is_set = any(one.lstrip("+").startswith("launch.max_restarts=") for one in overrides)
     if launch.start_over == "auto" and is_set and not launch.may_start_over:
         launch = dataclasses.replace(launch, start_over="continue")
+    if launch.outage_restarts is None and is_set and launch.own_outage_restarts:
+        launch = dataclasses.replace(launch, outage_restarts=0)
     return dataclasses.replace(config, launch=launch)
 
 

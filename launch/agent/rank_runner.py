@@ -43,6 +43,7 @@ from ftrain.launch.agent.ranks import (
     Progress,
     RankGroup,
     append_traceback,
+    transient_failures,
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.repeated_errors import terminal_name
@@ -703,12 +704,21 @@ class RankRunner:
         if self.group is None:
             self._standby.end(partial(self._snapshots.report_ranks_gone, (), ()))
             return
-        for rank in self.group.ranks:
-            if rank.alive:
-                self._reaper.kill(rank.pid)
+        killed = [rank for rank in self.group.ranks if rank.alive]
+        for rank in killed:
+            self._reaper.kill(rank.pid)
+        self._error_files.call(
+            partial(transient_failures, killed, time.monotonic_ns()),
+            partial(self._report_late, self.group),
+        )
         self.fork_server.call_off()
         self._exits.killed(self.group, self.group.ranks)
         self._standby.end(partial(self._check_all_dead, self.group))
+
+    def _report_late(self, group: RankGroup, failures: list[RankFailure]) -> None:
+        for failure in failures:
+            self._machine.rank_waits(group.epoch, failure)
+            self._driver.pump()
 
     def _check_all_dead(self, group: RankGroup) -> None:
         if group.any_alive or self.fork_server.forking or self._snapshots.taking_inventory:

@@ -6,7 +6,7 @@ import os
 import signal
 import statistics
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from ftrain.checkpoint.storage.claim import claim_of
@@ -137,7 +137,18 @@ class LocalRank:
     def late_failure(self, error: RankError, now_ns: int) -> RankFailure:
         """The error of a rank that had not ended yet when it was killed for another's failure."""
         trace = _shortened(error.traceback)
-        return RankFailure(self.rank, FailureKind.EXCEPTION, error.line, now_ns, trace)
+        kind = FailureKind.EXCEPTION
+        return RankFailure(self.rank, kind, error.line, now_ns, trace, transient=error.transient)
+
+
+def transient_failures(killed: Iterable[LocalRank], now_ns: int) -> list[RankFailure]:
+    """The errors that can pass, of ranks that were killed before they had exited.  Blocks.
+
+    A script that closes its process group in a ``finally`` block makes its peers fail first, and
+    their errors alone would hide an outage.
+    """
+    errors = ((rank, read_error_file(rank.placement.error_file)) for rank in killed)
+    return [rank.late_failure(error, now_ns) for rank, error in errors if error.transient]
 
 
 @dataclass(frozen=True, slots=True)
@@ -505,6 +516,7 @@ class RankGroup:
             restarts_max=error.restarts_max,
             error=caught,
             request=error.request,
+            transient=error.transient and kind in (FailureKind.EXCEPTION, FailureKind.EXIT),
         )
 
     def deserter(self, failure: RankFailure) -> LocalRank | None:

@@ -17,6 +17,7 @@ from ftrain.launch.coordinator.steering import (
 )
 from ftrain.recovery.protocol.membership.elastic import ElasticSize
 from ftrain.recovery.protocol.membership.membership import Membership
+from ftrain.recovery.protocol.membership.outage import OutagePolicy
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.rewind import RunExtent
@@ -58,6 +59,9 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         tick_s=TICK_S,
         stepped_down=usable_step_down(job.state.step_down.stored, config),
         sizing=sizing,
+        outages=OutagePolicy(
+            round(config.launch.outage_timeout_s / TICK_S), config.launch.own_outage_restarts
+        ),
     )
 
 

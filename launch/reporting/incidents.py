@@ -356,12 +356,17 @@ class FailedStarts:
         what = "the restart" if before.failures_in_row or before.formations > 1 else "the start"
         self._newest = hard.counted_epoch, _describe_new_failures(before, hard) or hard.last_cause
         text = f"{what} failed: {self._newest[1]}"
-        number = hard.failures_in_row
-        if number > self.max_restarts or hard.stop_cause or hard.giving_up or hard.end_reason:
+        number = hard.counted_failures
+        limit = self.max_restarts
+        if hard.outage.epoch == hard.counted_epoch:
+            number = hard.outage.restart
+            limit = hard.outage.restarts_max
+        if number > limit or hard.stop_cause or hard.giving_up or hard.end_reason:
             return text
-        if number == before.failures_in_row and hard.script.failed:  # an older checkpoint is next
+        if hard.failures_in_row == before.failures_in_row and hard.script.failed:
+            # An older checkpoint is next.
             return text
-        return f"{text}; trying again (restart {number} of {self.max_restarts})"
+        return f"{text}; trying again (restart {number} of {limit})"
 
     def newest_cause(self, hard: MembershipHard) -> str:
         """Why the ranks ended last: the open incident's cause, or that of a failed start in it."""

@@ -57,7 +57,7 @@ from ftrain.launch.worker.start_errors import (
 )
 from ftrain.launch.worker.warm_up import warm_up
 from ftrain.runtime import entry
-from ftrain.runtime.base.failures import causes, cuda_error, record_errors
+from ftrain.runtime.base.failures import can_pass, causes, cuda_error, record_errors
 from ftrain.runtime.base.notices import show_python_warnings_once
 from ftrain.runtime.extensions.trackers.hooks import follow_trackers
 from ftrain.runtime.step.monitor.allow_idle import allow_idle
@@ -159,7 +159,8 @@ def _run_guarded(program: Program, link: AgentLink) -> int:
                 describe(cause, link.error_file)
             elif (restarts := restarts_worth_trying(ended)) is not None:
                 head, usage = describe_refusal(ended)
-                if not _write_record(link.error_file, head, "exception", usage, restarts=restarts):
+                more = {"restarts": restarts, "transient": can_pass(ended)}
+                if not _write_record(link.error_file, head, "exception", usage, **more):
                     sys.stderr.write(usage)
             else:
                 _describe_exit(ended, link.error_file)
@@ -226,6 +227,7 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     """Write the error file, in the form that torchelastic uses, so that its readers work too."""
     trimmed = _without_bootstrap(error.__traceback__)
     text = "".join(traceback.format_exception(type(error), error, trimmed))
+    transient = can_pass(error)
     error = error if cause is None else cause
     head = _head(error)
     kind, step, origin = "exception", -1, False
@@ -255,6 +257,7 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     more = {"step": step, "origin": origin, "update": msgspec.to_builtins(update)}
     if kind == "exception":
         more["restarts"] = restarts_worth_trying(error)
+        more["transient"] = transient
     elif isinstance(error, NewStartError):
         more["request"] = msgspec.to_builtins(error.request)
     if not _write_record(error_file, head, kind, text, **more):
@@ -266,11 +269,12 @@ def _describe_exit(ended: SystemExit, error_file: str) -> None:
     if os.path.exists(error_file):  # torchelastic's @record has written it
         return
     if not isinstance(ended.code, int):
-        _write_record(error_file, f'the message "{ended.code}"', "exit", "")
+        head = f'the message "{ended.code}"'
+        _write_record(error_file, head, "exit", "", transient=can_pass(ended))
     elif caught := [one for one in causes(ended) if not _is_exit(one)]:
         error = caught[0]
         text = "".join(traceback.format_exception(error))
-        _write_record(error_file, _head(error), "exit", text)
+        _write_record(error_file, _head(error), "exit", text, transient=can_pass(error))
 
 
 def _is_exit(error: BaseException) -> bool:
@@ -335,6 +339,7 @@ class RankError:
     update: FailedUpdate | None = None  # likewise
     restarts_max: int | None = None  # likewise
     request: StartRequest | None = None  # likewise
+    transient: bool = False  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -356,6 +361,7 @@ def read_error_file(path: str) -> RankError:
             msgspec.convert(extra.get("update"), FailedUpdate | None),
             msgspec.convert(extra.get("restarts"), int | None),
             msgspec.convert(extra.get("request"), StartRequest | None),
+            bool(extra.get("transient")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

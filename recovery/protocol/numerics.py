@@ -123,7 +123,8 @@ class NumericsRules:
         return Ruling(ruling.state, earlier.decisions + ruling.decisions)
 
     def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
-        if failure.step < 0 or is_consequence(failure):
+        # An error that can pass says nothing about the batch, however often it comes back.
+        if failure.step < 0 or is_consequence(failure) or failure.transient:
             return False
         update = failure.update
         if update is not None and failure.kind in _RAISED and (update.skipped or update.repeated):
@@ -165,7 +166,8 @@ class NumericsRules:
         following = replace(state, replayed=(*recent, failed.step), check_until=failed.step)
         refusal = "the fault has no single node as its origin"
         if origin in nodes.members and (again or nodes.quarantine.on_last_strike(origin)):
-            refusal = nodes.set_aside(origin, f"step {failed.step} failed on it")
+            trial_step = failed.step if kind in _RAISED else -1
+            refusal = nodes.set_aside(origin, f"step {failed.step} failed on it", trial_step)
         if not refusal:
             text = f"failed{' again' * again}: replaying it with a spare for node {origin}"
             return _ruling(

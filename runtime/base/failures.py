@@ -7,15 +7,18 @@ import functools
 import inspect
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import ParamSpec, TypeVar
 
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
+from ftrain.comms.protocol.transient_errors import Raised, is_transient
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+# These packages connect a rank with the job's own processes, which only a restart brings back.
+_TALK_WITHIN_THE_JOB = ("multiprocessing.", "ftrain.", "torch.distributed.")
 _last: FtrainError | None = None
 _recording = False
 
@@ -75,6 +78,48 @@ def cuda_error(error: BaseException) -> BaseException | None:
     chain = causes(error, stop_at=UsageError)
     found = [one for one in chain if classify_exception(one) is ErrorClass.DEVICE]
     return found[-1] if found else None
+
+
+def can_pass(error: BaseException, outer: Sequence[BaseException] = ()) -> bool:
+    """Whether ``error`` comes from something that can pass by itself, such as a server's outage.
+
+    ``outer`` has the errors that have led here, since a chain may be a cycle.
+    """
+    chain: list[BaseException] = []
+    one: BaseException | None = error
+    while one is not None and not any(one is known for known in (*outer, *chain)):
+        if members := _members(one):
+            return all(can_pass(member, (*outer, *chain, one)) for member in members)
+        lost_contact = isinstance(one, ConnectionError | TimeoutError)
+        if lost_contact and _raised_in(one).startswith(_TALK_WITHIN_THE_JOB):
+            return False
+        chain.append(one)
+        one = one.__cause__ or one.__context__
+    return is_transient([_raised(one) for one in chain])
+
+
+def _members(error: BaseException) -> list[BaseException]:
+    """The errors of a group, or those of the ranks in torch's CheckpointException."""
+    if isinstance(error, BaseExceptionGroup):
+        return list(error.exceptions)
+    if type(error).__module__ == "torch.distributed.checkpoint.api":
+        return [one for one, _ in getattr(error, "failures", {}).values()]
+    return []
+
+
+def _raised_in(error: BaseException) -> str:
+    """The module that has raised ``error``."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return str(frames[-1].f_globals.get("__name__")) if frames else ""
+
+
+def _raised(error: BaseException) -> Raised:
+    try:
+        message = str(error)
+    except Exception:  # a script's own __str__ may raise anything
+        message = ""
+    types = tuple(f"{kind.__module__}.{kind.__name__}" for kind in type(error).__mro__)
+    return Raised(types, message, explicit=error.__cause__ is not None)
 
 
 def causes(error: BaseException, stop_at: type = FtrainError) -> Iterator[BaseException]:

@@ -67,7 +67,9 @@ class NodeChanges(JobFeature):
         lost = tuple(node for node in sorted(heard | {*logged.lost_nodes}) if machine.absence(node))
         if hosts or lost != logged.lost_nodes:
             self._announce(Notice("nodes", "", msgspec.to_builtins(NodesData(hosts, lost))))
-        if self._spec.spares and machine.phase is Phase.RUNNING and now_s >= self._heard_s:
+        # A node on trial becomes a spare if the script is at fault, so none is known to be used up.
+        settled = machine.phase is Phase.RUNNING and not machine.has_trial
+        if self._spec.spares and settled and now_s >= self._heard_s:
             self._look_at_spares(lost)
 
     def _look_at_spares(self, absent: tuple[int, ...]) -> None:

@@ -40,6 +40,7 @@ What they know about saving:
 - ``handover.py``: the state of a checkpoint that the nodes write while no rank runs.
 - ``pause.py``: how long a planned pause may wait.
 - ``retry.py``: the delay before a failed attempt is repeated.
+- ``outage.py``: the restarts and delays for an error that can pass.
 - ``step_down.py``: the job's memory level.
 - ``script_progress.py``: how far a script with its own checkpoints has come.
 

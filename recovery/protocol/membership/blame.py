@@ -2,7 +2,8 @@
 
 A failure counts against a node (a **strike**) only if no other node had a fault of its own in that
 epoch.  Moving the node's ranks to a spare is an experiment (a **trial**): if the failure comes back
-without the node, it is the script's, and its symptom no longer counts against any node.
+without the node, it is the script's, and its symptom no longer counts against any node.  The user
+hears of a node that has only run into the script's own error once that step succeeds without it.
 
 Times are ticks.  ``row_epoch`` is the epoch of the first of the current consecutive failures, so
 nothing has been trained since anything that happened in that epoch or later.
@@ -35,6 +36,8 @@ _SCRIPT_KINDS = (
     FailureKind.MEMORY,
     FailureKind.NO_MANAGER,
 )
+# Failures that the script raises itself, and that are more often its own than the node's.
+OWN_ERROR_KINDS = (FailureKind.EXCEPTION, FailureKind.EXIT, FailureKind.CUDA_OOM)
 _NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
 _SYMPTOM_CHARACTERS_MAX = 200
 
@@ -47,6 +50,7 @@ class NodeFault:
     node_rank: int
     symptom: str  # equal when the same thing happens again
     cause: str
+    own_error: bool = False  # the script has raised it
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +162,7 @@ def faults_of(trouble: Trouble, places: Sequence[NodePlace]) -> tuple[NodeFault,
     for failure in trouble.failures:
         node = node_of.get(failure.rank)
         if node is not None and not is_consequence(failure):
-            fault = NodeFault(node, node_ranks[node], _symptom(failure), failure.cause)
+            own_error = failure.kind in OWN_ERROR_KINDS
+            fault = NodeFault(node, node_ranks[node], _symptom(failure), failure.cause, own_error)
             faults.setdefault(node, fault)
     return tuple(faults.values())

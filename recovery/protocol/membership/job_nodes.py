@@ -142,7 +142,8 @@ class JobNodes:
         if node in self.drains.longer_than(0):
             return f"node {node} is draining"
         if entry := self.quarantine.entry(node):
-            return f"node {node} is quarantined ({entry.cause})"
+            state = "quarantined" if entry.trial_step < 0 else "left out on trial"
+            return f"node {node} is {state} ({entry.cause})"
         return f"node {node} is running its health check"
 
     def may_leave(self, report: NodeReport) -> bool:

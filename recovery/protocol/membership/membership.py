@@ -59,6 +59,7 @@ from ftrain.recovery.protocol.membership.flush import CheckpointCommit
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
 from ftrain.recovery.protocol.membership.leadership import HostProbe
+from ftrain.recovery.protocol.membership.outage import OutagePolicy
 from ftrain.recovery.protocol.membership.parking import InPlace
 from ftrain.recovery.protocol.membership.pause import PauseClock
 from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
@@ -85,6 +86,7 @@ from ftrain.recovery.protocol.membership.rules.kept_ranks import KeptRanks
 from ftrain.recovery.protocol.membership.rules.last_save import LastSave
 from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.rules.memory import MemoryRules
+from ftrain.recovery.protocol.membership.rules.outages import Outages
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
 from ftrain.recovery.protocol.membership.rules.placement import Placement
 from ftrain.recovery.protocol.membership.rules.replays import Replays
@@ -137,6 +139,7 @@ class Membership:
         tick_s: float = 0.05,
         stepped_down: StepDown | None = None,
         sizing: SizePolicy | None = None,
+        outages: OutagePolicy | None = None,
     ) -> None:
         state = MembershipHard.of_launch(hard, launch)
         if state is not hard:
@@ -155,7 +158,7 @@ class Membership:
         self._clock = PauseClock(grace_ticks, tick_s)
         self._retry = RetryDelay()
         self._resend_ticks = resend_ticks
-        self._make_rules(max_restarts, spares, drain_ticks, replays, sizing)
+        self._make_rules(max_restarts, spares, drain_ticks, replays, sizing, outages)
         self._phase = Phase.RECOVERING if state.formation else Phase.GATHERING
         if state.ended >= 0:
             self._phase = Phase.FINISHED
@@ -168,6 +171,7 @@ class Membership:
         drain_ticks: int,
         replays: ReplayRules | None,
         sizing: SizePolicy | None,
+        outages: OutagePolicy | None,
     ) -> None:
         """Give each rule the state and the earlier rules that it needs, but not this machine."""
         job = (self._journal, self._nodes)
@@ -187,12 +191,23 @@ class Membership:
         self._links = Links(*job, self._handovers, self._clock.tick_s)
         self._resets = Resets(self._nodes)
         self._replays = Replays(*job, replays)
+        self._outages = Outages(
+            *job,
+            self._handovers,
+            in_place,
+            outages or OutagePolicy(),
+            max_restarts,
+            self._clock.tick_s,
+        )
+        replaceable = spares > 0 or elastic
         self._failures = Failures(
-            *job, self._replays, self._resets, self._links, max_restarts, spares > 0 or elastic
+            *job, self._replays, self._resets, self._links, self._outages, max_restarts, replaceable
         )
         self._resizing = Resizing(*job, self._handovers, self._placement, in_place, sizing)
         self._size_trials = SizeTrials(*job, elastic=elastic)
-        self._status = Status(*job, self._checkpoints, self._stops, self._pauses, self._links)
+        self._status = Status(
+            *job, self._checkpoints, self._stops, self._pauses, self._links, self._outages
+        )
         self._director = Director(*job, in_place, self._checkpoints, final, self._resend_ticks)
 
     @property
@@ -231,6 +246,11 @@ class Membership:
         return self._nodes.spares()
 
     @property
+    def has_trial(self) -> bool:
+        """Whether a node was replaced that may yet turn out to be sound."""
+        return bool(self._nodes.quarantine.on_trial)
+
+    @property
     def keeps_ranks(self) -> bool:
         """Whether ranks are parking so that others can be replaced."""
         parking = self._in_place.parking
@@ -264,6 +284,7 @@ class Membership:
         self._apply(self._resizing.tick(self._phase))
         self._nodes.roster.tick()
         self._retry.tick()
+        self._outages.tick()
         if self._checkpoints.tick(self._phase):
             self._advance()
         self._director.tick()
@@ -486,7 +507,8 @@ class Membership:
         elif not self._in_place.stopped(self._nodes.roster, self.hard.epoch):
             self._apply(Stay("waiting for the nodes to have no rank alive"))
         elif not (self._checkpoints.publishing or self._retry.running):
-            self._apply(self._links.before_start() or self._memory.before_start() or Grant())
+            delay = self._links.before_start() or self._outages.before_start()
+            self._apply(delay or self._memory.before_start() or Grant())
 
     def _forming(self) -> None:
         """The generation's store and restore plan are being made."""
@@ -513,6 +535,8 @@ class Membership:
         trouble = self._trouble(started=True)
         finished = self._nodes.finished()
         self._failures.close_incident()
+        self._outages.watch_training()
+        self._failures.watch_trials(finished=finished and not trouble)
         self._apply(self._replays.watch(finished=finished and not trouble))
         if trouble:
             self._last_save.interrupted(finished=finished)
@@ -625,6 +649,7 @@ class Membership:
         nodes = self._nodes
         self._final.reset()
         self._links.granted()
+        self._outages.granted()
         generation = nodes.next_generation()
         members = nodes.roster.reports(self._placement.choose(generation))
         nodes.places = places_of(members)

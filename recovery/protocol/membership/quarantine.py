@@ -2,6 +2,8 @@
 
 * A node that *can* run ranks (it fails repeatedly, or is slow) is quarantined only if a spare is
   there to replace it and the budget allows.  It is recalled if the job cannot run without it.
+* After the script's own error, such a node is only **on trial**.  It gets no ranks, but nobody is
+  told of a quarantine until the step has succeeded without it.
 * A node that *cannot* (its ranks don't die, or it fails the health check) is quarantined in any
   case, and gets no ranks while that lasts.
 * A node with a GPU that needs a reset is quarantined if the job has enough nodes without one.  It
@@ -53,6 +55,7 @@ class Quarantined:
     check: int = 0  # the newest health check that was asked of this node alone
     expired: bool = False  # its time is over, and `check` decides
     peer: int = -1  # the node that it could not reach
+    trial_step: int = -1  # it is on trial until this step has succeeded; -1: it is not
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,11 @@ class Quarantine:
     def cut_off(self) -> frozenset[int]:
         """Nodes that were replaced because of a cut link."""
         return frozenset(entry.node for entry in self.state.nodes if entry.kind == _LINK)
+
+    @property
+    def on_trial(self) -> list[Quarantined]:
+        """Nodes that were replaced, and are not known to be at fault."""
+        return [entry for entry in self.state.nodes if entry.trial_step >= 0]
 
     def check_of(self, node: int) -> int:
         """The health check that a node has to pass; 0: none."""
@@ -175,24 +183,29 @@ class Quarantine:
         members: Collection[int],
         *,
         last_chance: bool,
+        step: int = 0,
     ) -> bool:
         """Quarantine a node that :meth:`blame` named, if it can be replaced.
 
         If the job would otherwise end (``last_chance``), the budget may be exceeded and another
-        quarantined node may be recalled.
+        quarantined node may be recalled.  ``step`` is the last one that may have failed.
         """
         count = self.state.blame.count(fault.node)
         failed = f"failed {count} times, last with" if count > 1 else "failed with"
         cause = f"its ranks {failed} {fault.cause}"
         spares = self.spares(present, members)
         refusal = self._refusal(spares, members)
+        # Without a spare a trial costs an elastic job two resizes, so it takes more failures.
+        is_early = fault.own_error and count < 2 * self.policy.failures_max and not last_chance
+        if is_early and not (spares or refusal):
+            return False
         if refusal and last_chance and self.policy.swaps_per_hour_max:
             reserves = [e for e in self.reserves(present, epoch) if e.node not in members]
             if not spares and reserves:
                 self._release(reserves[0], "the job would end without it")
             refusal = "" if spares or reserves else refusal
         if not refusal:
-            self._swap(fault, epoch, _FAILURES, cause)
+            self._swap(fault, epoch, _FAILURES, cause, step if fault.own_error else -1)
         elif count == self.policy.failures_max:
             text = f"node {fault.node} is not replaced, although {cause}: {refusal}"
             self._announce(Notice("warning", text, {}))
@@ -279,7 +292,12 @@ class Quarantine:
         return 0 < self.policy.failures_max <= recent.count(node) + 1
 
     def set_aside(
-        self, node: int, cause: str, present: Sequence[NodeReport], members: Collection[int]
+        self,
+        node: int,
+        cause: str,
+        present: Sequence[NodeReport],
+        members: Collection[int],
+        trial_step: int = -1,
     ) -> str:
         """Quarantine a member, to replay a step on a spare; otherwise returns why not.
 
@@ -292,8 +310,16 @@ class Quarantine:
         if refusal := self._refusal(spares, members):
             return refusal
         self._change(replace(self.state, swaps=(*self._recent_swaps(), self._now)))
-        self._quarantine(node, _FAILURES, cause)
+        self._quarantine(node, _FAILURES, cause, trial_step=trial_step)
         return ""
+
+    def end_trials(self, steps_done: int) -> None:
+        """Every rank has completed this many steps: blame the nodes on which one of them failed."""
+        for entry in self.on_trial:
+            if steps_done > entry.trial_step:
+                cause = f"{entry.cause}; the step has succeeded without it"
+                self._put(replace(entry, cause=cause, trial_step=-1))
+                self._announce_quarantine(entry.node, cause)
 
     def take_back(self, node: int, why: str) -> None:
         """Undo :meth:`set_aside`.  Bad batches must not use up the budget for swaps."""
@@ -326,15 +352,25 @@ class Quarantine:
     def _recent_swaps(self) -> tuple[int, ...]:
         return tuple(at for at in self.state.swaps if at > self._now - self.policy.hour_ticks)
 
-    def _swap(self, fault: NodeFault, epoch: int, kind: str, cause: str) -> None:
+    def _swap(self, fault: NodeFault, epoch: int, kind: str, cause: str, step: int = -1) -> None:
         # Without progress, a failure of the spare says nothing about a node that was only slow.
         trial = Trial(fault, epoch if kind == _FAILURES else 0, self._now)
         swaps = (*self._recent_swaps(), self._now)
         self._change(replace(self.state, swaps=swaps, blame=self.state.blame.with_trial(trial)))
-        self._quarantine(fault.node, kind, cause)
+        self._quarantine(fault.node, kind, cause, trial_step=step)
 
-    def _quarantine(self, node: int, kind: str, cause: str, peer: int = -1) -> None:
-        self._put(Quarantined(node, kind, cause, self._now, self.check_of(node), peer=peer))
+    def _quarantine(
+        self, node: int, kind: str, cause: str, peer: int = -1, trial_step: int = -1
+    ) -> None:
+        check = self.check_of(node)
+        self._put(Quarantined(node, kind, cause, self._now, check, False, peer, trial_step))
+        if trial_step < 0:
+            self._announce_quarantine(node, cause)
+        else:
+            text = f"ftrain: trying without node {node}, to tell whether it or the script fails"
+            self._announce(Notice("info", text, {}))
+
+    def _announce_quarantine(self, node: int, cause: str) -> None:
         data: dict[str, object] = {"node": node, "cause": cause, "released": False}
         self._announce(Notice("quarantine", f"node {node} is quarantined: {cause}", data))
 
@@ -382,6 +418,11 @@ class Quarantine:
             blame = blame.with_strikes(*[strike] * (self.policy.failures_max - 1))
         nodes = tuple(other for other in self.state.nodes if other.node != entry.node)
         self._change(replace(self.state, nodes=nodes, blame=blame))
+        if entry.trial_step >= 0:
+            self._announce(
+                Notice("info", f"ftrain: node {entry.node} may be used again: {why}", {})
+            )
+            return
         data: dict[str, object] = {"node": entry.node, "cause": why, "released": True}
         text = f"node {entry.node} is released from quarantine: {why}"
         self._announce(Notice("quarantine", text, data))

@@ -19,6 +19,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.recovery.protocol.membership.effects import Incident
+from ftrain.recovery.protocol.membership.outage import Outage
 from ftrain.recovery.protocol.membership.quarantine import QuarantineState
 from ftrain.recovery.protocol.membership.replay import ReplayState, Ruling
 from ftrain.recovery.protocol.membership.roster import Trouble, is_consequence
@@ -83,7 +84,7 @@ class StepDown:
 class MembershipHard:
     """What must survive the coordinator; plain values, JSON-able by msgspec."""
 
-    launch: str = ""  # the `ftrain launch` that everything but `epoch` and `durable` belongs to
+    launch: str = ""  # the `ftrain launch` that everything belongs to, but what `of_launch` keeps
     epoch: int = 0  # highest ever granted, over all launches of the run
     durable: VersionId | None = None  # newest published
     incomplete: VersionId | None = None  # a restored checkpoint that lacks pipeline stages
@@ -123,6 +124,8 @@ class MembershipHard:
     end_reason: str = ""
     rates: MeasuredRates = field(default_factory=MeasuredRates)
     script: ScriptProgress = field(default_factory=ScriptProgress)
+    trained_without_session: bool = False  # in any launch; no checkpoint of ftrain's shows that
+    outage: Outage = field(default_factory=Outage)
 
     @staticmethod
     def of_launch(hard: MembershipHard | None, launch: str) -> MembershipHard:
@@ -130,7 +133,12 @@ class MembershipHard:
         if hard is None:
             return MembershipHard(launch=launch)
         if hard.launch != launch:
-            return MembershipHard(launch=launch, epoch=hard.epoch, durable=hard.durable)
+            return MembershipHard(
+                launch=launch,
+                epoch=hard.epoch,
+                durable=hard.durable,
+                trained_without_session=hard.trained_without_session,
+            )
         return hard
 
     def exit_code(self, otherwise: int) -> int:
@@ -141,6 +149,12 @@ class MembershipHard:
     def ending(self) -> bool:
         """Whether the job is to end once it is saved."""
         return bool(self.stop_cause or self.giving_up)
+
+    @property
+    def counted_failures(self) -> int:
+        """The failures in a row that count towards ``max_restarts``."""
+        uncounted = self.outage.uncounted if self.outage.row_epoch == self.row_epoch else 0
+        return self.failures_in_row - uncounted
 
     @property
     def takes_snapshots(self) -> bool:
@@ -297,15 +311,16 @@ def failure_repeats(hard: MembershipHard, max_restarts: int) -> bool:
     """Whether the job has failed in a way that other hosts would repeat.
 
     Signals, hangs, GPU errors and lost peers don't count, because a host may be their cause.
+    Nor does an error that can pass.
     """
     if hard.ended != EXIT_FAILED or hard.incident is None:
         return False
     trouble = Trouble(hard.incident.failures, hard.incident.nodes).telling()
     if trouble.losses().nodes or not trouble.failures:
         return False
-    if any(f.kind not in _BUG_KINDS or is_consequence(f) for f in trouble.failures):
+    if any(f.kind not in _BUG_KINDS or is_consequence(f) or f.transient for f in trouble.failures):
         return False
-    identical = hard.failures_in_row > max_restarts and hard.same_in_row > 1
+    identical = hard.counted_failures > max_restarts and hard.same_in_row > 1
     return identical or bool(hopeless_start(hard))
 
 

@@ -135,9 +135,9 @@ class Nodes:
     present: Sequence[NodeReport]
     members: Sequence[int]
 
-    def set_aside(self, node: int, cause: str) -> str:
+    def set_aside(self, node: int, cause: str, trial_step: int = -1) -> str:
         """Give a member's place to a spare; returns why that can't be done, or ""."""
-        return self.quarantine.set_aside(node, cause, self.present, self.members)
+        return self.quarantine.set_aside(node, cause, self.present, self.members, trial_step)
 
 
 class ReplayRules(Protocol):

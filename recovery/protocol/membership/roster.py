@@ -141,7 +141,10 @@ def error_line(message: str) -> str:
 
 def is_consequence(failure: RankFailure) -> bool:
     """Whether a rank only says that it lost another one."""
-    return failure.kind == FailureKind.EXCEPTION and classify(failure.cause) is ErrorClass.PEER
+    # A script's own "Connection refused" reads like gloo's, but its rank has seen the cause.
+    if failure.kind != FailureKind.EXCEPTION or failure.transient:
+        return False
+    return classify(failure.cause) is ErrorClass.PEER
 
 
 def is_at_rest(report: NodeReport, epoch: int) -> bool:

@@ -72,4 +72,5 @@ def _may_be_a_failed_load(failure: RankFailure) -> bool:
     if failure.kind == FailureKind.SIGNAL:
         return failure.cause.startswith(_CRASHES)
     has_other_cause = is_consequence(failure) or failure.restarts_max is not None
-    return failure.kind in (FailureKind.EXCEPTION, FailureKind.EXIT) and not has_other_cause
+    raised = failure.kind in (FailureKind.EXCEPTION, FailureKind.EXIT)
+    return raised and not (has_other_cause or failure.transient)

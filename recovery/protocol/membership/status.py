@@ -13,6 +13,7 @@ from ftrain.recovery.protocol.membership.journal import Journal
 from ftrain.recovery.protocol.membership.roster import name_nodes
 from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
 from ftrain.recovery.protocol.membership.rules.links import Links
+from ftrain.recovery.protocol.membership.rules.outages import Outages
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
 from ftrain.recovery.protocol.membership.rules.stops import Stops
 from ftrain.recovery.protocol.membership.transitions import Phase
@@ -32,6 +33,7 @@ class Status:
         stops: Stops,
         pauses: Pauses,
         links: Links,
+        outages: Outages,
     ) -> None:
         self.reason = ""
         self.awaited: Awaited | None = None
@@ -41,6 +43,7 @@ class Status:
         self._stops = stops
         self._pauses = pauses
         self._links = links
+        self._outages = outages
 
     def explain(self, phase: Phase, reason: str) -> None:
         """Announce ``reason`` if it is new."""
@@ -86,6 +89,7 @@ class Status:
         return (
             self._for_save(tick_s, routine=False)
             or self._links.wait(phase, tick_s)
+            or self._outages.wait()
             or Wait("restart", f"a retry: {self.reason}")
         )
 

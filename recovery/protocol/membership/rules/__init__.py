@@ -8,6 +8,7 @@ A new rule is a method in the file of its subject, or a class in a new file here
 calls it in the method of the phase that it concerns, or in ``tick`` if it has a timeout.
 
 - ``failures.py``: whether a failure restarts the ranks, replaces a node or ends the job.
+- ``outages.py``: how long the job waits for an error that can pass.
 - ``replays.py``: steps that failed because of their numbers or their batch.
 - ``resets.py``: nodes whose GPUs need a reset.
 - ``links.py``: new members that can't reach the snapshots that they need.

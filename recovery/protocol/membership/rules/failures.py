@@ -4,7 +4,8 @@ A failure is looked at twice.  :meth:`Failures.count` sees its first report, and
 if nothing could excuse it.  :meth:`Failures.judge` sees all of it, once the ranks are gone.
 
 Failures are consecutive if they recur at one step, or before a new snapshot is committed.  More
-than ``max_restarts`` of them end the job, as does an error that no restart can fix.
+than ``max_restarts`` of them end the job, as does an error that no restart can fix.  Errors that
+can pass are left to ``outages.py``, and count against no node.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from ftrain.recovery.protocol.membership.journal import Journal
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED
 from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.recovery.protocol.membership.rules.links import Links
-from ftrain.recovery.protocol.membership.rules.replays import Replays
+from ftrain.recovery.protocol.membership.rules.outages import Outages
+from ftrain.recovery.protocol.membership.rules.replays import AFTER_EVERY_STEP, Replays
 from ftrain.recovery.protocol.membership.rules.resets import Resets
 from ftrain.recovery.protocol.membership.transitions import Event, Phase
 
@@ -38,6 +40,7 @@ class Failures:
         replays: Replays,
         resets: Resets,
         links: Links,
+        outages: Outages,
         max_restarts: int,
         replaceable: bool,
     ) -> None:
@@ -46,12 +49,13 @@ class Failures:
         self._replays = replays
         self._resets = resets
         self._links = links
+        self._outages = outages
         self._max_restarts = max_restarts
         self._blames_nodes = replaceable and nodes.quarantine.policy.failures_max > 0
 
     @property
     def _too_many(self) -> bool:
-        return self._journal.hard.failures_in_row > self._max_restarts
+        return self._journal.hard.counted_failures > self._max_restarts
 
     # ------------------------------------------------------------------ the first report
 
@@ -72,7 +76,7 @@ class Failures:
             return Enter(Event.BROKEN, hard.giving_up or cause)
         if mistakes := trouble.mistakes():
             return GiveUp(mistakes.exit_code, mistakes.describe(nodes.places), Event.BROKEN)
-        if self._too_many and not self._may_be_excused():
+        if self._too_many and not self._may_be_excused(trouble):
             return GiveUp(EXIT_FAILED, f"{cause}: {records.describe_failures(hard)}", Event.BROKEN)
         return None
 
@@ -100,8 +104,10 @@ class Failures:
         reached = nodes.reached_step
         journal.hard = records.count_trouble(hard, newest, reached, trouble, nodes.counted_step)
 
-    def _may_be_excused(self) -> bool:
-        """Whether :meth:`judge` may yet find a spare, an older checkpoint or more memory."""
+    def _may_be_excused(self, trouble: Trouble) -> bool:
+        """Whether :meth:`judge` may yet find an outage, a spare, an older checkpoint or memory."""
+        if self._outages.ongoing or self._outages.explains(trouble):
+            return True
         if self._blames_nodes or self._journal.hard.own_checkpoint is not None:
             return True
         return any(report.memory.may_give_way for report in self._nodes.member_reports())
@@ -135,6 +141,8 @@ class Failures:
         excused = self._excuse(trouble)
         self._learn_from(trouble)
         self._nodes.quarantine.check_all(self._nodes.staying())
+        if self._outages.explains(trouble):
+            return self._outages.judge(trouble)
         return self._blame(trouble, excused=excused)
 
     def _excuse(self, trouble: Trouble) -> bool:
@@ -167,13 +175,15 @@ class Failures:
         blames = self._blames_nodes and not (reset or excused)
         faults = faults_of(trouble, nodes.places) if blames else ()
         fault = quarantine.blame(faults, hard.epoch, hard.row_epoch) if faults else None
+        # Ranks may be a boundary apart, so the failed one may be in the step after the reported.
+        step = max(hard.failed_at, nodes.furthest_step) + 1
         swapped = fault is not None and quarantine.swap_failing(
-            fault, hard.epoch, nodes.staying(), nodes.members, last_chance=self._too_many
+            fault, hard.epoch, nodes.staying(), nodes.members, last_chance=self._too_many, step=step
         )
         if reset or swapped:
             # The spare gets one start in any case.  And since the node was the cause, the script's
             # own checkpoints are no longer suspected.
-            row = min(hard.failures_in_row, self._max_restarts)
+            row = hard.failures_in_row - max(0, hard.counted_failures - self._max_restarts)
             self._journal.update(failures_in_row=row, script=replace(hard.script, failed=()))
             return None
         cause = trouble.describe(nodes.places)
@@ -188,6 +198,13 @@ class Failures:
         return None
 
     # ------------------------------------------------------------------ after the recovery
+
+    def watch_trials(self, *, finished: bool) -> None:
+        """The ranks run, or have ``finished``: a step that succeeds now was its node's fault."""
+        nodes = self._nodes
+        if nodes.quarantine.on_trial:
+            steps = (max(report.step, report.counted_step) for report in nodes.member_reports())
+            nodes.quarantine.end_trials(AFTER_EVERY_STEP if finished else min(steps))
 
     def close_incident(self) -> None:
         """Every node runs again: report the incident, if one is open."""

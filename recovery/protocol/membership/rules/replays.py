@@ -11,7 +11,7 @@ from ftrain.recovery.protocol.membership.records import EXIT_FAILED, end_for_rep
 from ftrain.recovery.protocol.membership.replay import Action, Nodes, ReplayRules, Ruling
 from ftrain.recovery.protocol.membership.roster import Trouble
 
-_AFTER_EVERY_STEP = 2**63
+AFTER_EVERY_STEP = 2**63
 
 
 class Replays:
@@ -40,7 +40,7 @@ class Replays:
         newest = self._nodes.committed.newest
         sound_step = newest.step if newest is not None and newest.epoch == hard.epoch else 0
         if finished:
-            sound_step = _AFTER_EVERY_STEP
+            sound_step = AFTER_EVERY_STEP
         return self._follow(self._rules.progress(hard.replay, sound_step, self._for_rules()))
 
     def judge(self) -> GiveUp | None:
