@@ -48,7 +48,7 @@ _HTTP_STATUS = re.compile(
     r"HTTP Error (\d{3})\b"  # urllib
     r"|\b(\d{3}) (?:Client|Server) Error\b"  # requests
     r"|(?:Client|Server) error '(\d{3}) "  # httpx
-    r"|\b(\d{3}), message="  # aiohttp
+    r"|\b(\d{3}), message=.*, url="  # aiohttp
     r"|too many (\d{3}) error responses"  # urllib3
     r"|An error occurred \((\d{3})\) when calling"  # botocore
 )
@@ -133,9 +133,9 @@ def _unwrapped(chain: Sequence[Raised]) -> Iterator[Raised]:
         return
 
 
-def _parse(traceback: str) -> list[Raised]:
-    """The exceptions in the text of a traceback, from the last one that was raised."""
-    parts = _JOINT.split(traceback)
+def _parse(message: str) -> list[Raised]:
+    """The exceptions in the traceback that a DataLoader quotes, from the last one raised."""
+    parts = _JOINT.split(message.partition("\nOriginal ")[2])
     chain = []
     for joint, part in zip(["", *parts[1::2]], parts[::2], strict=True):
         text = part.rpartition(_TRACEBACK)[2]

@@ -89,7 +89,9 @@ def can_pass(error: BaseException, outer: Sequence[BaseException] = ()) -> bool:
     one: BaseException | None = error
     while one is not None and not any(one is known for known in (*outer, *chain)):
         if members := _members(one):
-            return all(can_pass(member, (*outer, *chain, one)) for member in members)
+            if all(can_pass(member, (*outer, *chain, one)) for member in members):
+                return True
+            break
         lost_contact = isinstance(one, ConnectionError | TimeoutError)
         if lost_contact and _raised_in(one).startswith(_TALK_WITHIN_THE_JOB):
             return False

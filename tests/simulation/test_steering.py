@@ -101,6 +101,7 @@ def bug_verdict(seed):
         "it did not fail": cluster.exit_code == 1,
         "it did not try exactly one spare": len(state.swaps) == 1,
         "a node is still quarantined": not state.nodes,
+        "a healthy node was blamed": not cluster.reasons,
         "its state is not saved": saved is not None and saved.step >= cluster.furthest - 2,
     }
     return [what for what, holds in checks.items() if not holds]
@@ -108,6 +109,11 @@ def bug_verdict(seed):
 
 def test_a_failure_that_follows_the_rank_costs_one_swap_and_ends_the_job_saved():
     assert [bug_verdict(seed) for seed in range(4)] == [[]] * 4
+
+
+def test_blame_before_the_trial_is_over_is_caught(monkeypatch):
+    monkeypatch.setattr(blame, "OWN_ERROR_KINDS", ())
+    assert bug_verdict(0) == ["a healthy node was blamed"]
 
 
 def blamed_for_a_kernel(seed):

@@ -129,7 +129,9 @@ def test_a_failure_that_follows_the_rank_ends_the_job_with_its_state_saved(tmp_p
     with launched(folder(tmp_path), buggy, *LOCAL, "--spares=2") as launch:
         assert launch.wait() == 1
     assert members(launch) == [[0, 1], [0, 1], [0, 2], [0, 2]]
-    assert quarantines(launch) == [(1, False), (1, True)]
+    assert quarantines(launch) == []
+    assert "trying without node 1" in launch.shown
+    assert "node 1 may be used again: the failure came back without it" in launch.shown
     assert "4 failures in a row" in launch.shown
     assert "step 6 is saved" in launch.shown  # by node 1: the spare never took a snapshot
     (launch.folder / "fixed").touch()

@@ -50,6 +50,7 @@ class Coordinator:
         self.machine = SimpleNamespace(
             hard=SimpleNamespace(formation=formation),
             phase=Phase.RUNNING,
+            has_trial=False,
             reports=[SimpleNamespace(node=node) for node in range(4)],
             absence=lambda node: "was lost: it is silent" * (node in self.lost),
         )
@@ -113,6 +114,9 @@ def test_lost_used_and_returning_spares_are_reported_once():
     assert job.look([]) == job.look([2]) == job.look([2, 3]) == []
     assert job.look([2], lost=[3]) == ["spare node 3 (gpu3) was lost: it is silent; 1 spare left"]
     assert job.look([2], lost=[3]) == []
+    job.machine.has_trial = True  # the replaced node may yet become a spare
+    assert job.look([], lost=[3]) == []
+    job.machine.has_trial = False
     (used,) = job.look([], lost=[1, 3])
     assert used.startswith("no spare is left")
     assert job.summary.lost_nodes == (1, 3)

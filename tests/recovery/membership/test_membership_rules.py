@@ -30,6 +30,7 @@ from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSi
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
+from ftrain.recovery.protocol.membership.outage import OutagePolicy
 from ftrain.recovery.protocol.membership.parking import InPlace
 from ftrain.recovery.protocol.membership.pause import PauseClock
 from ftrain.recovery.protocol.membership.quarantine import Quarantine, QuarantinePolicy
@@ -45,6 +46,7 @@ from ftrain.recovery.protocol.membership.rules.kept_ranks import KeptRanks
 from ftrain.recovery.protocol.membership.rules.last_save import LastSave
 from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.rules.memory import MemoryRules
+from ftrain.recovery.protocol.membership.rules.outages import Outages
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
 from ftrain.recovery.protocol.membership.rules.placement import Placement
 from ftrain.recovery.protocol.membership.rules.replays import Replays
@@ -85,6 +87,7 @@ class Parts:
         self.pauses = Pauses(*job, self.clock, self.in_place, self.checkpoints, self.last_save)
         self.stops = Stops(*job, self.clock, final)
         self.links = Links(*job, self.handovers, 1.0)
+        self.outages = Outages(*job, self.handovers, self.in_place, OutagePolicy(), 0, 1.0)
         self.say(*range(2 + spares))
         self.say(0, 1, epoch=1, state=NodeState.RUNNING, step_max=5, kept_max=5)
 
@@ -105,7 +108,7 @@ class Parts:
         return [e.notice.text for e in self.journal.take().effects if isinstance(e, Announce)]
 
     def failures(self, max_restarts, *, replaceable=False):
-        rules = Replays(*self.job, None), Resets(self.nodes), self.links
+        rules = Replays(*self.job, None), Resets(self.nodes), self.links, self.outages
         return Failures(*self.job, *rules, max_restarts, replaceable)
 
 
@@ -140,7 +143,8 @@ def test_members_and_spares_get_their_own_directives_once():
 def test_the_status_announces_a_reason_once_and_shows_the_wait():
     parts = Parts()
     parts.stop_ranks()
-    status = Status(*parts.job, parts.checkpoints, parts.stops, parts.pauses, parts.links)
+    rules = parts.checkpoints, parts.stops, parts.pauses, parts.links, parts.outages
+    status = Status(*parts.job, *rules)
     for _ in range(2):
         status.stay(Phase.GATHERING, d.Stay.for_nodes("node 7", 8, "key"))
     assert parts.said() == ["waiting for node 7"]

@@ -21,6 +21,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.donors import needed_donors
 from ftrain.recovery.protocol.membership.effects import EndJob, Form
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
 from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.plan import choose_restore
@@ -34,9 +35,9 @@ ECC = "RuntimeError: ECC error at 0x7f00"
 class Steered(Job):
     """Two members with one rank each, running, and their spares."""
 
-    def __init__(self, spares=1, max_restarts=3, drain_ticks=-1, **policy):
+    def __init__(self, spares=1, max_restarts=3, drain_ticks=-1, sizing=None, **policy):
         options = {"quarantine": replace(POLICY, **policy), "drain_ticks": drain_ticks}
-        super().__init__(2, max_restarts, spares, grace_ticks=400, **options)
+        super().__init__(2, max_restarts, spares, grace_ticks=400, sizing=sizing, **options)
         self.up = set(range(2 + spares))
         self.step = 0
         self.say(*sorted(self.up, reverse=True))
@@ -177,6 +178,77 @@ def test_a_failure_that_follows_the_rank_releases_the_node_and_ends_the_job():
     (end,) = job.effects
     assert end.exit_code == 1
     assert end.reason.startswith(f"rank 1 (node 2) raised {ECC}: 4 failures in a row")
+
+
+def quarantine_notices(job):
+    return [notice.text for notice in job.notices if notice.kind == "quarantine"]
+
+
+def on_trial(kind="exception"):
+    """Node 1 has raised twice in step 20, and its spare has started from step 10."""
+    job = Steered()
+    job.train()
+    for _ in range(2):
+        job.say(step=20, step_max=20)
+        job.crash(1, kind=kind, cause="ValueError: bad shape", go=False)
+        job.say(*job.up, step=10)
+        job.go()
+    assert job.state == ((0, 2), [1])
+    return job
+
+
+@pytest.mark.parametrize("kind", ["exception", "exit", "cuda_oom"])
+def test_a_node_is_blamed_for_the_scripts_error_once_the_step_succeeds_elsewhere(kind):
+    job = on_trial(kind)
+    job.say(step=21, step_max=21)  # the rank may have failed after the others' step
+    job.say(0, step=22, step_max=22)
+    job.start()
+    job.say(*job.up)
+    assert (quarantine_notices(job), job.machine.has_trial) == ([], True)
+    job.say(step=22, step_max=22)
+    job.say(step=23, step_max=23)
+    assert quarantine_notices(job) == [
+        "node 1 is quarantined: its ranks failed 2 times, last with ValueError: bad shape; "
+        "the step has succeeded without it"
+    ]
+    assert (job.state, job.machine.has_trial) == (((0, 2), [1]), False)
+
+
+def test_the_end_of_the_script_ends_a_trial():
+    job = on_trial()
+    job.say(step=20, step_max=20, state=DONE)
+    assert len(quarantine_notices(job)) == 1
+
+
+def test_nobody_hears_of_a_quarantine_if_the_error_follows_the_rank():
+    job = on_trial()
+    job.say(step=20, step_max=20)
+    job.crash(2, cause="ValueError: bad shape")
+    job.say(step=30, step_max=30)
+    assert (job.state, quarantine_notices(job)) == (((0, 2), []), [])
+
+
+@pytest.mark.parametrize(("kind", "cause"), [("signal", "SIGSEGV"), ("cuda", "CUDA error: x")])
+def test_other_failures_are_blamed_at_once(kind, cause):
+    job = Steered()
+    for _ in range(2):
+        job.crash(1, kind=kind, cause=cause)
+    assert len(quarantine_notices(job)) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "max_restarts", "failures"),
+    [("signal", 9, 2), ("exception", 9, 4), ("exception", 2, 3)],
+)
+def test_an_elastic_job_shrinks_later_for_the_scripts_error(kind, max_restarts, failures):
+    sizing = ElasticSize(ElasticPolicy(nodes_min=1, last_call_ticks=3, timeout_ticks=50), 2)
+    job = Steered(spares=0, max_restarts=max_restarts, sizing=sizing)
+    for _ in range(failures):
+        assert job.state == ((0, 1), [])
+        job.crash(1, kind=kind, go=False)
+        if not job.state[1]:
+            job.go()
+    assert job.state[1] == [1]
 
 
 def test_a_scripts_symptom_blames_no_node_later_but_another_symptom_does():
