@@ -62,6 +62,8 @@ except OSError:
     sys.exit(1)
 """
 FIRST_MISSING = 10
+# However busy the machine is, no snapshot is skipped or left unfinished.
+EVERY_SNAPSHOT = ("snapshot.slots=8", "snapshot.finish_capture_s=10")
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -111,9 +113,9 @@ def saved_steps(launch):
 @pytest.mark.waits
 def test_a_job_saves_waits_and_ends_with_the_weights_of_plain_pytorch(tmp_path, server):
     options = ("--local-nodes=2", "--spares=1", "numerics=skip", "detection.node_failures_max=1")
-    with launched(tmp_path, TRAINING + WITH_SESSION, *options) as launch:
+    with launched(tmp_path, TRAINING + WITH_SESSION, *options, *EVERY_SNAPSHOT) as launch:
         wait_for(lambda: waits(launch) and saved_steps(launch), 120)
-        assert saved_steps(launch)[0] in (FIRST_MISSING - 1, FIRST_MISSING)
+        assert saved_steps(launch)[0] == FIRST_MISSING - 1  # the newest snapshot
         assert "HTTP Error 503" in waits(launch)[0]["what"]
         launch.kill("ftrain.launch.coordinator")
         server.down = False
@@ -126,9 +128,10 @@ def test_a_job_saves_waits_and_ends_with_the_weights_of_plain_pytorch(tmp_path, 
 def test_a_stop_ends_the_wait_and_a_lasting_error_is_no_bug(tmp_path, server):
     source = TRAINING + WITH_SESSION
     options = ("--nproc-per-node=2", "--max-restarts=2", "recovery.in_place=true")
-    with launched(tmp_path, source, *options) as launch:
+    # As after any crash, the step since the newest snapshot is not saved.
+    with launched(tmp_path, source, *options, lapses=("final",)) as launch:
         wait_for(lambda: waits(launch) and saved_steps(launch), 120)
-        assert "before restart 2 of 2" in launch.shown  # ten minutes from now
+        assert "before restart 2 of 2" in waits(launch)[0]["what"]  # ten minutes from now
         launch.popen.terminate()
         assert launch.wait() == 75
     job = {"FTRAIN_JOB_ID": "job"}

@@ -13,7 +13,7 @@ import threading
 import urllib.error
 import urllib.request
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from unittest import mock
@@ -124,17 +124,25 @@ def with_hub(url):
     import huggingface_hub
 
     assert huggingface_hub.hf_hub_url("a/b", "c", endpoint=url).startswith(url)
-    options = {"etag_timeout": timeout_s(url), "cache_dir": "hub", "token": False}
     try:
-        with mock.patch("huggingface_hub.file_download._ETAG_RETRY_TIMEOUT", timeout_s(url)):
-            huggingface_hub.hf_hub_download("a/b", "c", endpoint=url, **options)
+        with (
+            mock.patch("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", timeout_s(url)),
+            mock.patch("huggingface_hub.file_download._ETAG_RETRY_TIMEOUT", timeout_s(url)),
+        ):
+            huggingface_hub.hf_hub_download("a/b", "c", endpoint=url, cache_dir="hub", token=False)
     finally:
         huggingface_hub.close_session()
 
 
+@cache
+def botocore_session():
+    import botocore.session
+
+    return botocore.session.Session()
+
+
 def with_botocore(url):
     import botocore.config
-    import botocore.session
 
     config = botocore.config.Config(
         signature_version=botocore.UNSIGNED,
@@ -143,7 +151,7 @@ def with_botocore(url):
     )
     # With keys of its own, it asks no metadata service for any.
     keys = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
-    client = botocore.session.Session().create_client(
+    client = botocore_session().create_client(
         "s3", "us-east-1", endpoint_url=url, config=config, **keys
     )
     try:
