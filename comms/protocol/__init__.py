@@ -17,7 +17,6 @@ Messages:
 - ``pacing.py``: limits routine reports, so that the coordinator's load does not grow with the job.
 - ``phases.py``: the telemetry values for what a rank's main thread is doing.
 - ``error_classes.py``: classifies a rank's error, such as a CUDA error or a lost peer.
-- ``transient_errors.py``: recognizes errors that can pass, such as a server's outage.
 
 Connections, whose sockets are in ``comms/transport/``:
 

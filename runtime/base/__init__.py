@@ -6,6 +6,7 @@ The runtime can't import the launcher, and reaches it through ``rank_process.py`
 - ``rank_process.py``: the link to the launcher, and whether the process has a Session.
 - ``attempts.py``: which attempt the script is in, and why it was restarted.
 - ``failures.py``: finds the error behind a script's failure, even if a wrapper has replaced it.
+- ``transient_errors.py``: recognizes errors that can pass, such as a server's outage.
 - ``stop_signals.py``: makes the exit code 75 if a script ends its own loop after a stop signal.
 - ``notices.py``: warnings that may come before a Session exists.
 - ``own_steps.py``: the steps that messages name, which each run and trainer counts from 0.

@@ -13,7 +13,7 @@ from typing import ParamSpec, TypeVar
 
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
-from ftrain.comms.protocol.transient_errors import Raised, is_transient
+from ftrain.runtime.base.transient_errors import Raised, is_transient
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

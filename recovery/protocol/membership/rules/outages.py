@@ -1,6 +1,6 @@
 """Decides how long a job waits for an error that can pass, and saves the job before it waits.
 
-The ranks say which errors those are (``comms/protocol/transient_errors.py``).  A run that has
+The ranks say which errors those are (``runtime/base/transient_errors.py``).  A run that has
 never trained does not wait, because a wrong address gives the same errors as an outage.
 """
 
