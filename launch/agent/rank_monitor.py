@@ -23,7 +23,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TimingOrder,
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import NodeStall, RankFailure
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.link_probe import LinkProbe
@@ -37,7 +37,11 @@ _TIMEOUT_VERDICT_S = 3.0  # likewise, after a backend's timeout, which is minute
 
 
 class RankMonitor:
-    """Monitors one generation of ranks at a time; ``fail`` receives the failures that it finds."""
+    """Monitors one generation of ranks at a time.
+
+    ``fail`` receives the failures that it finds, and ``cut_off`` the addresses of the snapshot
+    managers whose nodes are behind a cut link.
+    """
 
     def __init__(
         self,
@@ -45,15 +49,19 @@ class RankMonitor:
         node: int,
         coordinator: CoordinatorClient,
         fail: Callable[[RankGroup, RankFailure], None],
+        cut_off: Callable[[tuple[str, ...]], None] = lambda addresses: None,
     ) -> None:
         self._job = job
         self._config = job.config.detection
         self._node = node
         self._coordinator = coordinator
         self._fail = fail
+        self._cut_off = cut_off
         self._group: RankGroup | None = None
         self._observer: Observer | None = None
+        # It outlives the ranks, since the job may wait without any for a cut link to return.
         self._probe: LinkProbe | None = None
+        self._cut_links: dict[str, str] = {}  # the peers' probes, by their managers' addresses
         self._findings: list[RankFailure] = []  # held back for the coordinator's verdict
         self._restarting = False
         self._was_stalled = False  # then the coordinator has to learn that it is over
@@ -68,6 +76,11 @@ class RankMonitor:
     def stalled(self) -> bool:
         """Whether the newest telemetry said that a rank makes no progress."""
         return self._was_stalled
+
+    @property
+    def stall(self) -> NodeStall | None:
+        """The ranks' state, if they have ended no step for long."""
+        return self._observer.stall if self._observer is not None else None
 
     def begin(self, group: RankGroup) -> None:
         """Watch this group instead of the one before."""
@@ -84,7 +97,7 @@ class RankMonitor:
         for rank in group.ranks:
             with suppress(ProcessLookupError):  # its end is reported anyway
                 self._observer.add(rank.rank, rank.pid, rank.page)
-        if self._config.diagnosis and several:
+        if self._config.diagnosis and several and self._probe is None:
             with suppress(UsageError):  # without a port, this node's links are not measured
                 self._probe = LinkProbe(self._job, self._node)
 
@@ -95,13 +108,26 @@ class RankMonitor:
             self._report(final=True)
             self._ended_waits = self._observer.ended_waits.known
             self._observer.close()
-        if self._probe is not None:
-            self._probe.close()
         for task in self._tasks:
             task.cancel()
-        self._group = self._observer = self._probe = None
+        self._group = self._observer = None
         self._findings, self._restarting = [], False
         self._steps_done_at_stall = math.inf
+
+    def close(self) -> None:
+        """Also stop answering probes."""
+        self.end()
+        if self._probe is not None:
+            self._probe.close()
+
+    async def is_still_cut(self, manager: str) -> bool:
+        """Measure the link to that manager's node again, if diagnosis has found it cut."""
+        if self._probe is None or manager not in self._cut_links:
+            return False
+        if await self._probe.is_cut(self._cut_links[manager]):
+            return True
+        del self._cut_links[manager]
+        return False
 
     def boundaries(self, step: int, collectives: Mapping[int, int]) -> None:
         """How many collectives ranks of all nodes had enqueued at boundary ``step``."""
@@ -114,6 +140,7 @@ class RankMonitor:
         if group is None or observer is None:
             return
         if debugger_active(debugger_terminal()):  # the observer's clock stands still meanwhile
+            observer.stall = None
             self._report(paused=True)
             return
         now_ns = time.monotonic_ns()
@@ -199,6 +226,9 @@ class RankMonitor:
             return
         if isinstance(message, RestartOrder):
             self._restart(group, message.failures)
+            if message.cut_off:
+                self._cut_links.update(message.cut_off)
+                self._cut_off(tuple(manager for manager, _ in message.cut_off))
             return
         if isinstance(message, KnownWaits):
             if self._observer is not None:

@@ -1,14 +1,14 @@
-"""Checks that a node reaches the snapshot managers that its restore needs.
+"""Checks that a node reaches the snapshot managers that it needs, or that were cut off from it.
 
-The transfer itself can't tell: a cut link may also hold the ranks in ``init_process_group``, before
-they ask for anything.  The coordinator decides what follows
+A restore's transfer can't tell: a cut link may also hold the ranks in ``init_process_group``,
+before they ask for anything.  The coordinator decides what follows
 (``recovery/protocol/membership/cuts.py``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
@@ -21,14 +21,24 @@ _ANSWER_S = 3.0
 
 
 class SourceProbe:
-    """Connects to each of :meth:`NodeMember.sources_to_probe`; ``pump`` sends the report."""
+    """Connects to each of :meth:`NodeMember.sources_to_probe`; ``pump`` sends the report.
 
-    def __init__(self, job: JobSpec, machine: NodeMember, pump: Callable[[], None]) -> None:
+    ``is_still_cut`` repeats diagnosis' measurement, since a cut link may let a handshake through.
+    """
+
+    def __init__(
+        self,
+        job: JobSpec,
+        machine: NodeMember,
+        pump: Callable[[], None],
+        is_still_cut: Callable[[str], Awaitable[bool]],
+    ) -> None:
         report = machine.report
         self._identity = Identity(job.run_id, "agent", report.node, report.incarnation)
         self._secret = bytes.fromhex(job.secret)
         self._machine = machine
         self._pump = pump
+        self._is_still_cut = is_still_cut
         self._due = asyncio.Event()
 
     def probe_now(self) -> None:
@@ -42,10 +52,13 @@ class SourceProbe:
                 async with asyncio.timeout(_EVERY_S):
                     await self._due.wait()
             self._due.clear()
+            before = self._machine.report.unreachable
             addresses = self._machine.sources_to_probe()
             answered = await asyncio.gather(*map(self._answers, addresses))
             unanswered = [one for one, ok in zip(addresses, answered, strict=True) if not ok]
-            self._machine.probed(unanswered)
+            # Diagnosis may have added an address meanwhile.
+            added = {*self._machine.report.unreachable} - {*before}
+            self._machine.probed(sorted({*unanswered, *added}))
             self._pump()
 
     async def _answers(self, address: str) -> bool:
@@ -54,4 +67,4 @@ class SourceProbe:
         except FtrainError:
             return False
         channel.close()
-        return True
+        return not await self._is_still_cut(address)

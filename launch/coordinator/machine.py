@@ -19,6 +19,7 @@ from ftrain.recovery.protocol.membership.elastic import ElasticSize
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.outage import OutagePolicy
 from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.rules.stalls import StallPolicy
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.rewind import RunExtent
 from ftrain.runtime.base.patching.catalog import WARM_SPARES
@@ -62,6 +63,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         outages=OutagePolicy(
             round(config.launch.outage_timeout_s / TICK_S), config.launch.own_outage_restarts
         ),
+        stalls=StallPolicy(config.detection.user_stall_s, config.detection.stall_timeout_s),
     )
 
 

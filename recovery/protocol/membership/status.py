@@ -15,6 +15,7 @@ from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
 from ftrain.recovery.protocol.membership.rules.links import Links
 from ftrain.recovery.protocol.membership.rules.outages import Outages
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
+from ftrain.recovery.protocol.membership.rules.stalls import Stalls
 from ftrain.recovery.protocol.membership.rules.stops import Stops
 from ftrain.recovery.protocol.membership.transitions import Phase
 
@@ -34,6 +35,7 @@ class Status:
         pauses: Pauses,
         links: Links,
         outages: Outages,
+        stalls: Stalls,
     ) -> None:
         self.reason = ""
         self.awaited: Awaited | None = None
@@ -44,6 +46,7 @@ class Status:
         self._pauses = pauses
         self._links = links
         self._outages = outages
+        self._stalls = stalls
 
     def explain(self, phase: Phase, reason: str) -> None:
         """Announce ``reason`` if it is new."""
@@ -67,6 +70,8 @@ class Status:
             yield Wait("nodes", awaited.what, left_s, awaited.key, routine=first_start)
         if wait := self._phase_wait(phase, tick_s, parking=parking):
             yield wait
+        if stall := self._stalls.wait():
+            yield stall
 
     def _phase_wait(self, phase: Phase, tick_s: float, *, parking: bool) -> Wait | None:
         if phase in (Phase.STOPPING, Phase.GATHERING):
