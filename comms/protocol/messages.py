@@ -272,6 +272,7 @@ class RankFailure:
     error: str = ""
     request: StartRequest | None = None  # kind=new_start
     samples: str = ""  # of a map-style dataset, whose loading has raised the error, in words
+    transient: bool = False  # kind=exception or exit: the error can pass, as a server's outage does
 
 
 @dataclass(frozen=True, slots=True)

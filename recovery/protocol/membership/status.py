@@ -13,6 +13,7 @@ from ftrain.recovery.protocol.membership.journal import Journal
 from ftrain.recovery.protocol.membership.roster import name_nodes
 from ftrain.recovery.protocol.membership.rules.checkpoints import Checkpoints
 from ftrain.recovery.protocol.membership.rules.links import Links
+from ftrain.recovery.protocol.membership.rules.outages import Outages
 from ftrain.recovery.protocol.membership.rules.pauses import Pauses
 from ftrain.recovery.protocol.membership.rules.stalls import Stalls
 from ftrain.recovery.protocol.membership.rules.stops import Stops
@@ -33,6 +34,7 @@ class Status:
         stops: Stops,
         pauses: Pauses,
         links: Links,
+        outages: Outages,
         stalls: Stalls,
     ) -> None:
         self.reason = ""
@@ -43,6 +45,7 @@ class Status:
         self._stops = stops
         self._pauses = pauses
         self._links = links
+        self._outages = outages
         self._stalls = stalls
 
     def explain(self, phase: Phase, reason: str) -> None:
@@ -91,6 +94,7 @@ class Status:
         return (
             self._for_save(tick_s, routine=False)
             or self._links.wait(phase, tick_s)
+            or self._outages.wait()
             or Wait("restart", f"a retry: {self.reason}")
         )
 
