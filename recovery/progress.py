@@ -20,7 +20,10 @@ from ftrain.recovery.protocol.watchdog import RankSample
 _NOISE_BYTES_PER_S = 8 * 1024
 # They may write in one burst what that rate allows for this share of the timeout.
 _BURST_SHARE = 0.25
-_MEASUREMENTS = 16  # within the timeout
+# Measuring begins after this share of the timeout.  It is frequent, since a connection's bytes can
+# be read only while it is open.
+_MEASURED_FROM_SHARE = 1 / 16
+_INTERVAL_NS_MAX = 2e9
 _STACK_BYTES_MAX = 64 * 1024  # that a rank writes when it is asked for its stack
 
 
@@ -75,8 +78,13 @@ class ProgressTracker:
             self._progressed_ns = now_ns
             self._measured_ns = now_ns
             self._usage = None
-        elif sample.alive and now_ns - self._measured_ns >= self._timeout_ns / _MEASUREMENTS:
+        elif sample.alive and now_ns - self._measured_ns >= self._interval_ns:
             self._measure(now_ns)
+
+    @property
+    def _interval_ns(self) -> float:
+        first_ns = _MEASURED_FROM_SHARE * self._timeout_ns
+        return first_ns if self._usage is None else min(first_ns, _INTERVAL_NS_MAX)
 
     def _counters_of(self, sample: RankSample) -> tuple[int, ...]:
         collectives = (self._tables.activity, self._page[Word.MAIN_COLLECTIVES])

@@ -305,6 +305,7 @@ class StallData(Struct, frozen=True):
     step: int
     stalled_s: float
     notified: bool  # False: a stall of about this length has ended there before
+    stacks: dict[str, str]  # of a few ranks' main threads
 
 
 class StallEvent(TextEvent, frozen=True, kw_only=True, tag="stall"):

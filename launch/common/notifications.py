@@ -138,11 +138,13 @@ class EventNotifications:
 
     def _send_stall(self, text: str, data: dict[str, Any]) -> None:
         """A stalled set-up or end of the script is not sent again as a long routine wait."""
-        if not data.pop("notified"):
+        if not data["notified"]:
             return
         for name in [name for name in self._timers if self._waits[name].get("routine")]:
             self._timers.pop(name).cancel()
-        self._send(notification(self._run, "stall", text, **data))
+        self._send(
+            notification(self._run, "stall", text, step=data["step"], stalled_s=data["stalled_s"])
+        )
 
     def _follow_wait(self, wait: Mapping[str, Any]) -> None:
         name = wait["name"]

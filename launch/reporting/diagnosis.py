@@ -46,7 +46,12 @@ _CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 Link = tuple[int, int]  # sending node, receiving node
 _Key = tuple[str, frozenset[int], frozenset[Link]]
 _FRAME = re.compile(r'File "(.*)", line (\d+)')
-_LIBRARY = re.compile(r"/lib/python|/ftrain/(?:runtime|recovery|comms|launch)/|^<")
+# torch.compile names its generated files by a hash.
+_LIBRARY = re.compile(
+    r"/lib/python|/(?:site|dist)-packages/|/ftrain/(?:runtime|recovery|comms|launch)/|^<"
+    r"|/c[a-z2-7]{51}\.py$"
+)
+_JOINS_THREADS = re.compile(r'/threading\.py", line \d+ in _shutdown$', re.MULTILINE)
 
 
 @dataclass(slots=True)
@@ -257,7 +262,9 @@ def script_lines(stacks: Mapping[str, str]) -> str:
     for rank, stack in stacks.items():
         frames = _FRAME.findall(stack)
         own = [frame for frame in frames if not _LIBRARY.search(frame[0])] or frames
-        if own:
+        if _JOINS_THREADS.search(stack):
+            places.append(f"rank {rank} has ended its script and waits for a non-daemon thread")
+        elif own:
             path, line = own[0]
             places.append(f"rank {rank} is at {PurePath(path).name} line {line}")
     return ", ".join(places)

@@ -30,5 +30,6 @@ class StalledRanks(JobFeature):
             "step": stall.step,
             "stalled_s": round(stall.stalled_s, 3),
             "notified": stall.notify,
+            "stacks": stacks,
         }
         self._job.log.announce(Notice("stall", f"{stall.what}{where}. {stall.then}", data))

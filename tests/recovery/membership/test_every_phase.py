@@ -88,7 +88,8 @@ class Watched:
         self._waits.update(job.machine.waits(1.0))
         for report in [one for one in job.effects if isinstance(one, ReportStall)]:
             job.effects.remove(report)
-            self._events.hear("stall", {"text": report.what, "data": {"notified": report.notify}})
+            data = {"step": report.step, "stalled_s": report.stalled_s, "notified": report.notify}
+            self._events.hear("stall", {"text": report.what, "data": data})
         for timer in [timer for timer in self._timers if timer[0] <= self.now_s]:
             self._timers.remove(timer)
             timer[1]()

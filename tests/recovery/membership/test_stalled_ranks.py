@@ -215,6 +215,16 @@ def test_a_recurring_evaluation_is_notified_once_and_a_hang_in_it_again():
     assert reports(job)[-1].notify
 
 
+def test_a_wait_that_has_ended_does_not_delay_the_notification_of_a_deadlock():
+    job, _ = trained(save_at_end=False)
+    stall(job)
+    job.tick(300)
+    train(job, 31, 31)
+    stall(job, waiting=(0, 1))
+    job.tick(3)
+    assert [one.notify for one in reports(job)] == [True, True]
+
+
 def test_a_notified_stall_that_turns_into_work_is_not_notified_again():
     job, _ = trained(save_at_end=False)
     stall(job)

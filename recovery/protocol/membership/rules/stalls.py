@@ -35,6 +35,9 @@ NO_STEP_TIMES = 6
 _HANG_RULES_S = 2.0
 _WITH_RANKS = (Phase.STARTING, Phase.RUNNING, Phase.PAUSING)
 
+# The ranks' phases, each with whether a rank in it waits in a collective.
+_Place = frozenset[tuple[int, bool]]
+
 
 @dataclass(frozen=True, slots=True)
 class StallPolicy:
@@ -56,10 +59,10 @@ class _Stretch:
         self.notified = False
         self._first_s = first_s  # it has lasted so long when the nodes report it
         self._report_s = report_s
-        self._place: frozenset[int] = frozenset()
-        self._ended_s: dict[frozenset[int], float] = {}
+        self._place: _Place = frozenset()
+        self._ended_s: dict[_Place, float] = {}
 
-    def extend(self, seconds: float, place: frozenset[int]) -> bool:
+    def extend(self, seconds: float, place: _Place) -> bool:
         """It goes on.  Returns whether to report it now: at first, and once it is notified."""
         self.seconds = (self.seconds or self._first_s) + seconds
         self._place = place
@@ -117,7 +120,7 @@ class Stalls:
             self._no_step.end(by_itself=has_ranks)
             self._notified = False
             return ()
-        place = frozenset(one for stall in stalls.values() for _, one in stall.phases)
+        place = _place_of(stalls)
         # Another replica group's stall is that group's to report.
         awaits_fleet = any(report.awaits_fleet for report in self._nodes.member_reports())
         if awaits_fleet or any(stall.progress for stall in stalls.values()):
@@ -160,7 +163,7 @@ class Stalls:
         return policy.stall_s + _HANG_RULES_S + policy.timeout_s - self._no_progress.seconds
 
     def _follow_missing_step(
-        self, phase: Phase, stalls: dict[int, NodeStall], place: frozenset[int]
+        self, phase: Phase, stalls: dict[int, NodeStall], place: _Place
     ) -> None:
         # The start, a pause and the end of the script on some nodes are notified as waits.
         if phase is not Phase.RUNNING or self._nodes.any_done():
@@ -195,10 +198,18 @@ class Stalls:
         step = self._nodes.furthest_step
         if unsaved := self._overdue.unsaved():
             then = f"The snapshot of step {unsaved.step} is being saved. {then}"
+        elif saved := self._journal.hard.complete:
+            then = f"The newest checkpoint is of step {saved.step}. {then}"
         epoch = self._journal.hard.epoch
         ranks = _worth_a_stack(stalls)
         report = ReportStall(epoch, what, then, ranks, step, stretch.seconds, stretch.notified)
         self._journal.emit(report)
+
+
+def _place_of(stalls: dict[int, NodeStall]) -> _Place:
+    return frozenset(
+        (phase, rank in stall.waiting) for stall in stalls.values() for rank, phase in stall.phases
+    )
 
 
 def _is_allowed(stalls: dict[int, NodeStall]) -> bool:
