@@ -18,8 +18,8 @@ each rank. A library's functions are wrapped only if the script imports it; one 
 `sys.meta_path` waits for that. A wrapper keeps the function's name and signature.
 
 Each rank also has a heartbeat thread, and handlers for the stop signals and for `SIGRTMIN+1` and
-`SIGRTMIN+2`, which ask for its stack. When [diagnosis](diagnosis.md) reports a hang, a stall or a long wait,
-that signal goes to the main thread, where a system call may return `EINTR`.
+`SIGRTMIN+2`, which ask for its stack. When [diagnosis](diagnosis.md) reports a hang, a stall or a
+long wait, that signal goes to the main thread, where a system call may return `EINTR`.
 
 ## Optional features
 

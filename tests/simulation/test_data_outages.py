@@ -74,7 +74,9 @@ def check(seed, ticks):
     reason = f"seed {seed}: {cluster.disk.end_reason}"
     demand(cluster.exit_code == (ticks == FOREVER), reason)
     demand(cluster.now - cluster.began >= min(ticks, POLICY.timeout_ticks), f"too early: {reason}")
-    demand(not cluster.disk.quarantine.swaps, f"a node was replaced: {reason}")
+    # Only an error that outlasts the wait gets a spare, once.
+    swaps = len(cluster.disk.quarantine.swaps)
+    demand(swaps == (ticks == FOREVER), f"{swaps} nodes were replaced: {reason}")
 
 
 @pytest.mark.parametrize("ticks", [550, FOREVER])

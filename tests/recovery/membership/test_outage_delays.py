@@ -162,9 +162,23 @@ def test_an_outage_is_no_reason_to_take_an_older_checkpoint_of_the_scripts():
 def test_no_node_is_blamed_and_no_batch_is_skipped():
     rules = NumericsRules(NumericsConfig(skips_max=9))
     job = Waiting(spares=1, quarantine=QuarantinePolicy(failures_max=1), replays=rules)
-    assert job.delays(replace(DOWN, step=8, update=FailedUpdate(Skip(8), 4))) == DELAYS
+    failure = replace(DOWN, step=8, update=FailedUpdate(Skip(8), 4))
+    assert job.delays(failure, count=len(DELAYS)) == DELAYS
     assert (job.disk.seats, job.disk.quarantine.blame.strikes) == ((0, 1), ())
     assert not [notice for notice in job.notices if notice.kind in ("numerics", "quarantine")]
+
+
+@pytest.mark.parametrize("is_the_nodes", [True, False])
+def test_a_spare_gets_one_start_if_the_error_lasts_on_one_node(is_the_nodes):
+    job = Waiting(spares=2, quarantine=QuarantinePolicy(failures_max=2))
+    assert job.delays(DOWN, count=len(DELAYS) + 1) == [*DELAYS, 0]
+    assert job.disk.seats == (0, 2)
+    if is_the_nodes:
+        job.say(state="running", step=20)
+    else:
+        job.raises(DOWN)
+    assert job.disk.ended == (-1 if is_the_nodes else 1)
+    assert any(notice.kind == "quarantine" for notice in job.notices) == is_the_nodes
 
 
 def in_the_last_delay(**options):

@@ -5,7 +5,7 @@ if nothing could excuse it.  :meth:`Failures.judge` sees all of it, once the ran
 
 Failures are consecutive if they recur at one step, or before a new snapshot is committed.  More
 than ``max_restarts`` of them end the job, as does an error that no restart can fix.  Errors that
-can pass are left to ``outages.py``, and count against no node.
+can pass are left to ``outages.py``, and count against no node until that has waited in vain.
 """
 
 from __future__ import annotations
@@ -142,8 +142,26 @@ class Failures:
         self._learn_from(trouble)
         self._nodes.quarantine.check_all(self._nodes.staying())
         if self._outages.explains(trouble):
-            return self._outages.judge(trouble)
+            give_up = self._outages.judge(trouble)
+            return None if give_up and self._try_spare(trouble) else give_up
         return self._blame(trouble, excused=excused)
+
+    def _try_spare(self, trouble: Trouble) -> bool:
+        """An error that has outlasted the wait on one node may be that node's, like a bad mount."""
+        nodes = self._nodes
+        hard = self._journal.hard
+        faults = faults_of(trouble, nodes.places)
+        has_just_ended = hard.outage.restart == hard.outage.restarts_max + 1 > 1
+        if not (self._blames_nodes and has_just_ended and len(faults) == 1 and nodes.spares()):
+            return False
+        step = self._last_failed_step()
+        return nodes.quarantine.swap_failing(
+            faults[0], hard.epoch, nodes.staying(), nodes.members, last_chance=True, step=step
+        )
+
+    def _last_failed_step(self) -> int:
+        # Ranks may be a boundary apart, so the failed one may be in the step after the reported.
+        return max(self._journal.hard.failed_at, self._nodes.furthest_step) + 1
 
     def _excuse(self, trouble: Trouble) -> bool:
         """Uncount a failure that the snapshots' memory, or a damaged checkpoint, has caused."""
@@ -175,8 +193,7 @@ class Failures:
         blames = self._blames_nodes and not (reset or excused)
         faults = faults_of(trouble, nodes.places) if blames else ()
         fault = quarantine.blame(faults, hard.epoch, hard.row_epoch) if faults else None
-        # Ranks may be a boundary apart, so the failed one may be in the step after the reported.
-        step = max(hard.failed_at, nodes.furthest_step) + 1
+        step = self._last_failed_step()
         swapped = fault is not None and quarantine.swap_failing(
             fault, hard.epoch, nodes.staying(), nodes.members, last_chance=self._too_many, step=step
         )
