@@ -3,6 +3,7 @@
 import gc
 import os
 import random
+import traceback
 import weakref
 
 import datasets
@@ -86,6 +87,8 @@ def first_error(position):
         while True:
             position.next_in_epoch()
     except ValueError as error:
+        # The frames hold the iterator, whose workers would otherwise live until a collection.
+        traceback.clear_frames(error.__traceback__)
         return error, position.index
     finally:
         position.discard(same_epoch=False)
@@ -232,8 +235,10 @@ def test_a_prepared_loader_goes_on_without_its_failed_batches(options):
     position = prepared(DataLoader(Files(0, 9, 23), 4, **options))
     epoch = [None, [4, 5, 6, 7], None, [12, 13, 14, 15], [16, 17, 18, 19], None]
     assert without_failed(position, 12) == epoch * 2
-    with pytest.raises(ValueError, match="can't read"):  # the script's own pass gets no stand-in
+    # The script's own pass gets no stand-in.
+    with pytest.raises(ValueError, match="can't read") as raised:
         list(position.data)
+    traceback.clear_frames(raised.tb)
     position.discard(same_epoch=False)
 
 
