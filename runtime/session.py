@@ -170,6 +170,7 @@ class Session:
         rank, world_size = training.data_place
         if stage is not None:  # the stages of a replica read the same data
             rank, world_size = stage.pipeline.replica, stage.pipeline.replicas
+            training.batch_group = stage.batch_group
         wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)

@@ -107,7 +107,7 @@ class RankTables:
         self._read = _Table(
             page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, f"{_GROUP_ROW}6q"
         )
-        self._digests = _Table(page, Word.DIGESTS_RECORDED, self._read.end, 64, "6q")
+        self._digests = _Table(page, Word.DIGESTS_RECORDED, self._read.end, 64, "5qi?3x")
         self._steps_read = self._digests_read = 0
 
     # ---- the rank

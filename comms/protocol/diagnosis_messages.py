@@ -49,6 +49,7 @@ class ReplicaDigest:
     digest: int
     collectives: int = -1  # enqueued in the default group; -1: unknown
     updates: int = -1  # optimizer updates since this generation began; -1: unknown
+    unequal_random: bool = False  # since a change, ranks that share a batch draw differently
 
 
 @dataclass(frozen=True, slots=True)

@@ -199,6 +199,13 @@ class RankRunner:
         self._pages.close()
         self._links.close()
 
+    def _report_resize(self, message: RankResized) -> None:
+        if (effect := message.effect) is None:
+            self._coordinator.notify("unequal_draws", message.text)
+        else:
+            kind = "rate_jump" if effect.jumps else "resize_effect"
+            self._coordinator.notify(kind, message.text, **asdict(effect))
+
     def _notify(self, kind: str, text: str, **data: object) -> None:
         self._coordinator.notify(kind, f"node {self._node}: {text}", **data)
 
@@ -381,8 +388,7 @@ class RankRunner:
         elif isinstance(message, RankAdopted):
             self._coordinator.notify("adoption", message.text, **asdict(message.adoption))
         elif isinstance(message, RankResized):
-            kind = "rate_jump" if message.effect.jumps else "resize_effect"
-            self._coordinator.notify(kind, message.text, **asdict(message.effect))
+            self._report_resize(message)
         elif isinstance(message, WarmRankFailed):
             self._machine.warm_failed(group.epoch, message.why)
             self._driver.pump()

@@ -38,6 +38,7 @@ _WARNINGS = (
     "numerics",
     "spike",
     "rate_jump",
+    "unequal_draws",
     "adoption",
     "spares",
     "stall",

@@ -171,6 +171,10 @@ class RateJumpEvent(TextEvent, frozen=True, kw_only=True, tag="rate_jump"):
     data: ResizeEffect
 
 
+class UnequalDrawsEvent(TextEvent, frozen=True, kw_only=True, tag="unequal_draws"):
+    """On other ranks or another layout, the random numbers or samples no longer fit together."""
+
+
 class AdoptionEvent(TextEvent, frozen=True, kw_only=True, tag="adoption"):
     """This replica group has taken a fleet's state that lacks its own work."""
 
@@ -678,6 +682,7 @@ ProblemEvent = (
     | LapseEvent
     | CannotRestartEvent
     | RateJumpEvent
+    | UnequalDrawsEvent
     | StallEvent
     | AdoptionEvent
 )

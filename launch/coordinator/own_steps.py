@@ -24,7 +24,15 @@ _RANKS_FAILURES = (
     *(FailureKind.NEW_START, FailureKind.LOSS, FailureKind.NON_FINITE, FailureKind.SPIKE),
     FailureKind.OVERFLOW,
 )
-_RANKS_NOTICES = ("adoption", "cannot_restart", "choice", "dataset", "rate_jump", "resize_effect")
+_RANKS_NOTICES = (
+    "adoption",
+    "cannot_restart",
+    "choice",
+    "dataset",
+    "rate_jump",
+    "resize_effect",
+    "unequal_draws",
+)
 _RANKS_ACTIONS = (Action.LEARNING_STOPPED, Action.LEARNING_RESUMED)
 _UNCONVERTED_NOTICES = ("progress", "summary", "traceback")
 

@@ -38,6 +38,7 @@ SYNDROMES = {
     "noncommunication_slow": "slow rank",
     "mismatched_collectives": "mismatched collectives",
     "silent_corruption": "silent corruption",
+    "unequal_random_numbers": "unequal random numbers",
 }
 _SLOW = ("communication_slow", "noncommunication_slow")
 _NAMED_MAX = 4  # entries of a list in one line of text

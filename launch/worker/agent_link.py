@@ -92,7 +92,7 @@ class RankResized:
     """The rank has seen the first updates after a resize, and trains on."""
 
     text: str
-    effect: ResizeEffect
+    effect: ResizeEffect | None  # None: the text warns of what the ranks draw
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +202,7 @@ class AgentLink:
         """Tell the coordinator, through the agent, that the fleet lacks this group's work."""
         self._send(RankAdopted(text, adoption))
 
-    def report_resize(self, text: str, effect: ResizeEffect) -> None:
+    def report_resize(self, text: str, effect: ResizeEffect | None) -> None:
         """Tell the coordinator, through the agent, what a resize has done to the updates."""
         self._send(RankResized(text, effect))
 

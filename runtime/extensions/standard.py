@@ -19,6 +19,7 @@ import ftrain.runtime.extensions.own_checkpoints.adoption
 import ftrain.runtime.extensions.pipeline.observer
 import ftrain.runtime.extensions.replicas.choice
 import ftrain.runtime.extensions.resize.check
+import ftrain.runtime.extensions.resize.draws
 import ftrain.runtime.extensions.resize.schedule_end
 import ftrain.runtime.extensions.trackers.observer
 import ftrain.runtime.step.observers.budget

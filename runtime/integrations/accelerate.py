@@ -64,6 +64,12 @@ class _PreparedPosition(WrappedPosition):
         # They hold neither the order of later epochs nor, at an epoch's end, the prefetched batch.
         self._parts.ignore_loader_states()
 
+    def global_batch(self, groups: int) -> int:
+        if groups == self._world_size:
+            return super().global_batch(groups)
+        # Accelerate's own total counts a tensor-parallel group once.
+        return _batch_size(self.data, groups) * groups
+
     def _open(self) -> None:
         data = self.data
         # Done before the epoch is recorded, so that a replay needs no collective.

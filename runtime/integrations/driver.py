@@ -293,7 +293,8 @@ class StepDriver:
         if run.restored_inventory is not None:  # it is from after the pause
             run.restored_inventory["rewound"] = True
         saved["framework"] = state.rewound(saved["framework"], parts)
-        if before["rank"] == self.environment.rank:  # an added rank has derived its own
+        # An added rank that does not regroup its generators has derived its own already.
+        if before["rank"] == self.environment.rank or run.seeding.is_pending:
             run.random = decode_tree(before["random"], run.training.device)
         self._load(last=False)
 
@@ -397,6 +398,10 @@ class StepDriver:
         self.lifecycle.rollback.replacement.join()
         rewind, self._rewind = self._rewind, None
         complete = self.complete
+        seeding = self.lifecycle.run.seeding
+        seeding.observe(
+            self.lifecycle.skips.source()
+        )  # now, since a hook may have seeded the ranks
         if not rewind.undo():
             self.lifecycle.warn(
                 "a hook at the start of training or of an epoch wrote to parameters or optimizer "
@@ -422,6 +427,7 @@ class StepDriver:
                     "new run directory"
                 )
             self.position.dataset_changed = bool(change)
+            seeding.regroup_data(self.position)
             self.position.open()
             before_first_step()
             self.saved = None

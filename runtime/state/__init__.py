@@ -38,6 +38,7 @@ Optimizers and schedules:
 - ``schedules.py``: continues a learning-rate schedule that has changed.
 - ``step_hooks.py``: step hooks for an optimizer that a framework has wrapped.
 - ``loss_scale.py``: what a loss scaler did with an update.
+- ``seeding/``: keeps ranks' random numbers equal or apart when the ranks or the layout change.
 - ``resize/``: moves limits and schedules when the number of ranks changes.
 
 The script's own values:

@@ -27,6 +27,7 @@ from ftrain.runtime.state.kept_objects import (
     is_set_by_class,
     kept_parts,
 )
+from ftrain.runtime.state.random_state import generator_digest, is_generator
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 
 _MISSING = object()
@@ -82,6 +83,7 @@ class Kept:
         self.device: torch.device | None = None
         self.reenters = True  # the start of the restored epoch runs a second time
         self.in_step: Callable[[], bool] = lambda: False
+        self.set_up_digests: dict[str, int] = {}  # of kept generators, before any restore
         self._variables: dict[str, Place] = {}
         self._cells: dict[str, Reference] = {}  # of local variables that were kept during training
         self._objects: dict[str, Instances] = defaultdict(Instances)  # by the name of their class
@@ -155,6 +157,10 @@ class Kept:
         return [
             id(v) for v in values if arrays or not issubclass(type(v), torch.Tensor | np.ndarray)
         ]
+
+    def values(self) -> dict[str, Any]:
+        """The live values, by their keys in :meth:`state`."""
+        return {key: _value(place) for key, place in self._places().items()}
 
     def in_parts(self) -> set[tuple[object, str]]:
         """The keys, as in :attr:`names`, of values kept in parts and their saved attributes."""
@@ -274,6 +280,8 @@ class Kept:
         return renumbered
 
     def _add(self, key: str, place: Place) -> None:
+        if not self._started and is_generator(value := _value(place)):
+            self.set_up_digests.setdefault(key, generator_digest(value))
         if not is_kept_in_parts(_value(place)):
             self.names.add(place.name)
         self._set(key, place)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import random
 import struct
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from ftrain.checkpoint import device
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.comms.errors import StateError
 
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _MT19937_BYTES = 624 * 4 + 4  # the generator's words and its position in them
 _encoded: dict[str, tuple[object, bytes]] = {}  # by generator: its newest state, and the encoding
 
@@ -48,19 +50,85 @@ def _gpu_state() -> dict[str, Any]:
     return {"cuda": device.gpu_rng_states(), "gpu": device.rank_gpu().index}
 
 
+def random_digests(state: Mapping[str, Any]) -> dict[str, int]:
+    """A digest of each generator in a part of a :func:`random_state`.  Of the GPUs, the rank's own
+    one counts: its index differs between ranks."""
+    found = {name: state[name] for name in ("python", "numpy", "torch") if name in state}
+    if "cuda" in state:
+        found["cuda"] = state["cuda"][state.get("gpu") or 0]
+    return {name: xxhash.xxh3_64_intdigest(encode_tree(one)) for name, one in found.items()}
+
+
+def reseeded(state: Mapping[str, Any], seeds: Mapping[str, int]) -> dict[str, Any]:
+    """``state``, in which the generators that ``seeds`` names begin anew.
+
+    Raises as :func:`set_random_state`.
+    """
+    found = dict(state)
+    if "python" in seeds:
+        found["python"] = _plain_python(random.Random(seeds["python"]).getstate())
+    if "numpy" in seeds:
+        found["numpy"] = _seeded_numpy(state["numpy"], seeds["numpy"])
+    if "torch" in seeds:
+        found["torch"] = torch.Generator().manual_seed(seeds["torch"]).get_state()
+    if "cuda" in seeds and (count := device.gpu_count()):
+        # The rank's own GPU comes first, and set_random_state() moves it to its index.
+        found["cuda"] = device.seeded_gpu_rng_states(mix(seeds["cuda"], n) for n in range(count))
+        found["gpu"] = 0
+    return found
+
+
 def newcomer_random_state(state: dict[str, Any], rank: int) -> dict[str, Any]:
-    """Derive a new rank's RNG state from another rank's ``state`` and from ``rank`` alone, so that
-    no two ranks draw the same numbers.  Raises as :func:`set_random_state`."""
-    seed = mix(_digest(state), rank)
-    # Separate seeds: Python's and NumPy's generators draw the same from the same seed.
-    derived: dict[str, Any] = {
-        "python": _plain_python(random.Random(mix(seed, 2)).getstate()),
-        "numpy": _newcomer_numpy(state["numpy"], mix(seed, 1)),
-        "torch": torch.Generator().manual_seed(mix(seed, 3)).get_state(),
-    }
-    if "cuda" in state and (count := device.gpu_count()):
-        derived["cuda"] = device.seeded_gpu_rng_states(mix(seed, 4, gpu) for gpu in range(count))
-    return derived
+    """Derive a newcomer's RNG state from another's ``state`` and from ``rank`` alone, so that the
+    two draw other numbers.  Each generator's new state follows from its own old one, so equal ones
+    stay equal.  Raises as :func:`set_random_state`."""
+    return reseeded(state, {name: mix(one, rank) for name, one in random_digests(state).items()})
+
+
+def is_generator(value: object) -> bool:
+    """Whether it is a generator of Python, NumPy or torch, other than the global ones."""
+    return (
+        issubclass(type(value), GENERATORS)
+        and not isinstance(value, random.SystemRandom)
+        and value is not torch.default_generator
+    )
+
+
+def generator_state(generator: Any) -> Any:
+    """The state of any :func:`is_generator`, in values that can be encoded."""
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
+    if isinstance(generator, random.Random):
+        version, words, gauss = generator.getstate()
+        return version, np.array(words, np.uint32), gauss
+    return generator.get_state()
+
+
+def set_generator_state(generator: Any, state: Any) -> None:
+    """Load a :func:`generator_state`."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate((state[0], tuple(state[1].tolist()), state[2]))
+    else:
+        generator.set_state(state)
+
+
+def generator_digest(generator: Any) -> int:
+    """A number for what any :func:`is_generator` would draw next."""
+    return xxhash.xxh3_64_intdigest(encode_tree(generator_state(generator)))
+
+
+def seed_generator(generator: Any, seed: int) -> None:
+    """Seed any :func:`is_generator` in place."""
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    else:
+        generator.seed(seed % 2**32)
 
 
 def set_random_state(state: dict[str, Any]) -> None:
@@ -137,7 +205,7 @@ def _require_same_kind(state: Any) -> None:
         )
 
 
-def _newcomer_numpy(captured: Any, seed: int) -> tuple[Any, ...] | dict[str, Any]:
+def _seeded_numpy(captured: Any, seed: int) -> tuple[Any, ...] | dict[str, Any]:
     """The state of a generator of the same kind that begins with ``seed``."""
     _require_same_kind(captured)
     if isinstance(captured, dict):
@@ -149,19 +217,3 @@ def _newcomer_numpy(captured: Any, seed: int) -> tuple[Any, ...] | dict[str, Any
 def _plain_numpy(state: Any) -> tuple[Any, ...]:
     name, keys, position, has_gauss, cached = state
     return str(name), np.asarray(keys), int(position), int(has_gauss), float(cached)
-
-
-def _digest(state: dict[str, Any]) -> int:
-    """A number for what the generators would draw next."""
-    hasher = xxhash.xxh3_64()
-    _, words, gauss = state["python"]
-    hasher.update(np.asarray(words, dtype=np.uint32).tobytes())
-    if isinstance(state["numpy"], dict):
-        hasher.update(encode_tree([gauss, state["numpy"]]))
-    else:
-        _, keys, position, *cached = state["numpy"]
-        hasher.update(np.asarray(keys, dtype=np.uint32).tobytes())
-        hasher.update(repr((gauss, position, cached)).encode())
-    for tensor in (state["torch"], *state.get("cuda", ())):
-        hasher.update(tensor.numpy().tobytes())
-    return hasher.intdigest()

@@ -26,9 +26,10 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.long_work import LongWork
 from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
-from ftrain.runtime.state.random_state import newcomer_random_state, random_state
+from ftrain.runtime.state.random_state import newcomer_random_state, random_state, set_random_state
 from ftrain.runtime.state.resize import history
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
+from ftrain.runtime.state.seeding import regrouping
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck
 
@@ -81,6 +82,7 @@ class RunState:
         self.inherited_step = -1  # whose snapshot is the previous trainer's
         self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
+        self.seeding = regrouping.Seeding(training.batch_group, self.user)
         self.unsaved_optimizer = ""  # describes the first that has trained without being registered
         self.restored_inventory: dict[str, Any] | None = None  # until the restart check takes it
         self.left: dict[str, Any] | None = None  # how the script leaves its loop at this boundary
@@ -170,6 +172,7 @@ class RunState:
             "hooks": self.hooks.state(),
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
+            regrouping.STATE_KEY: self.seeding.encoded,
             history.STATE_KEY: self.sizes.state(quick=quick),
         }
         if record := self.training.owner.state():
@@ -230,7 +233,9 @@ class RunState:
             if rank == 0:
                 note(telling(small[IMPORTED]))
             return
-        is_new = rank >= small["world"][1] and self.training.derives_random_state
+        self.seeding.load(small)
+        # Ranks without a process group can't compare their generators, so each new one is apart.
+        is_new = rank >= small["world"][1] and not self.seeding.is_pending
         self._load_own(small, rank if is_new else None)
         same_ranks = small["world"] == [rank, self.training.world_size]
 
@@ -271,6 +276,14 @@ class RunState:
             SHAPES.load(small.get("compiled_shapes", b""))
         elif rank == 0 and small.get("hooks"):
             note("the number of ranks has changed, so DDP's communication hook is reset")
+
+    def continue_random(self, position: DataPosition) -> None:
+        """On all ranks, as the loop starts: give the generators their restored states."""
+        assert self.random is not None
+        self.seeding.regroup_data(position)
+        random, self.epoch_random = self.seeding.regroup(self.random, self.epoch_random)
+        set_random_state(random)
+        self.random = None
 
     def _note_differences(self, small: Mapping[str, Any]) -> None:
         """Record how this run differs from the saved one, for the restart check."""
@@ -316,6 +329,7 @@ class RunState:
         else:
             self.training.reload_small({**small["state"], "state_dict": {}})
         if self.random is None or self.step != small["step"]:  # else this rank's own is current
+            self.seeding.cancel()
             self._load_own(small, group if alike else group + (self.data.shard << 16))
         if alike or self.data.follows_steps:
             self.data.load_from_peer(small["data"])

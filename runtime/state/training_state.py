@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import chain
 from math import inf
 from operator import call
@@ -47,6 +48,7 @@ from ftrain.runtime.state.overrides import (
 from ftrain.runtime.state.owner import Owner
 from ftrain.runtime.state.places import Places
 from ftrain.runtime.state.replication import Unequal, own_holding, per_rank_optimizers
+from ftrain.runtime.state.seeding.batch_groups import BatchGroup, batch_group_of
 from ftrain.runtime.state.sharding import (
     DECLARATION,
     Holding,
@@ -84,7 +86,6 @@ class TrainingState:
     objects without state.
     """
 
-    derives_random_state = True  # a rank that a resize adds gets RNG state that no other has
     owner = Owner()
 
     def __init__(
@@ -152,6 +153,11 @@ class TrainingState:
     def data_place(self) -> tuple[int, int]:
         """This rank's number among those that read different data, and how many they are."""
         return self.rank, self.world_size
+
+    @cached_property
+    def batch_group(self) -> BatchGroup:
+        """The ranks that share this rank's batches."""
+        return batch_group_of(self.models.values(), self.rank, self.world_size)
 
     def wrappers(self) -> list[Any]:
         """A framework's objects that a restore sets through the registered ones."""

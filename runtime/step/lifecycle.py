@@ -32,7 +32,6 @@ from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.state.data.skips import Skips
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.step.bad_state import BadStateGuard
 from ftrain.runtime.step.batch import Batch, BatchPolicy
@@ -295,8 +294,10 @@ class StepLifecycle:
         if self._status.stage is not NEW:
             return
         self._status.stage = BETWEEN_STEPS
+        run.seeding.observe(self.skips.source())
         if notice := KEPT.start(resumed=run.random is not None and run.step > 0):
             self.warn(notice)
+        run.seeding.observe_kept()
         if notice := run.training.end_set_up():
             self.warn(notice)
         for call in self._announcer.on.loop_started:
@@ -309,8 +310,7 @@ class StepLifecycle:
         if run.random is None:
             self.snapshots.start_new_run()
         else:
-            set_random_state(run.random)
-            run.random = None
+            run.continue_random(self.skips.source())
             self.snapshots.start_restored_run()
 
     def start_counting_at(self, step: int) -> None:

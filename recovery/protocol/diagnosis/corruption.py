@@ -73,10 +73,14 @@ class CorruptionRules:
                 f", because {name_ranks(uneven, self._node_of)} called optimizer.step() in "
                 f"{'fewer' if rows[uneven[0]].updates < updates else 'more'} steps than the others"
             )
-        if agreed is not None:
+        syndrome = Syndrome.CORRUPTION
+        if any(row.unequal_random for row in rows.values()):
+            syndrome = Syndrome.UNEQUAL_RANDOM
+            text += ", because ranks that share a batch draw different random numbers"
+        elif agreed is not None:
             text += f"; they were equal after {agreed}, so later checkpoints may be corrupt"
         return Diagnosis(
-            syndrome=Syndrome.CORRUPTION,
+            syndrome=syndrome,
             text=text,
             location=Location.RANK if majority else Location.UNKNOWN,
             ranks=tuple(ranks),

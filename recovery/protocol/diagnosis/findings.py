@@ -13,7 +13,7 @@ _NAMES_MAX = 8
 
 
 class Syndrome(StrEnum):
-    """C4's four syndromes, and two faults that are neither hangs nor slowdowns."""
+    """C4's four syndromes, and three faults that are neither hangs nor slowdowns."""
 
     COMMUNICATION_HANG = "communication_hang"
     NONCOMMUNICATION_HANG = "noncommunication_hang"
@@ -21,6 +21,7 @@ class Syndrome(StrEnum):
     NONCOMMUNICATION_SLOW = "noncommunication_slow"
     MISMATCH = "mismatched_collectives"
     CORRUPTION = "silent_corruption"
+    UNEQUAL_RANDOM = "unequal_random_numbers"
 
 
 class Location(StrEnum):

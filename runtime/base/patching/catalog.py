@@ -409,9 +409,11 @@ RESIZE_WARNING = _optional(
 )
 RESIZE_CHECK = _optional(
     "resize_check",
-    "a learning rate that jumps or becomes 0 after a resize is not noticed",
-    "After a resize, reads the first updates' learning rates. `OneCycleLR.get_lr` then keeps its "
-    "last rate, instead of raising an error in steps that repeated samples have added",
+    "a learning rate that jumps or becomes 0 after a resize is not noticed, nor are ranks whose "
+    "random numbers or samples no longer fit together",
+    "After a resize, reads the first updates' learning rates and generators, and lists a custom "
+    "sampler's epoch once more. `OneCycleLR.get_lr` then keeps its last rate, instead of raising "
+    "an error in steps that repeated samples have added",
 )
 BUDGET = _optional(
     "overhead_budget",

@@ -33,6 +33,7 @@ class _DiagnosisObserver(StepObserver):
         if self._telemetry is not None:
             self._generation.polls.append(self._telemetry.poll)
             self._telemetry.optimizer_state = lambda ranks: self._run.training.shared_with(ranks)[1]
+            self._telemetry.unequal_random = lambda: self._run.seeding.record.differs_in_group
             if isinstance(backend := self._generation.backend, SnapshotBackend):
                 self._telemetry.watch_copies(backend.gpu_progress)
 

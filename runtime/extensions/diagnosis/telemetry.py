@@ -70,6 +70,7 @@ class RankTelemetry:
     ) -> None:
         # Given a set of ranks: the optimizer state that snapshots store once for them.
         self.optimizer_state: Callable[[str], Iterable[torch.Tensor]] = lambda ranks: ()
+        self.unequal_random: Callable[[], bool] = bool  # as in :class:`ReplicaDigest`
         self._models, self._warn = models, warn
         self._rank, self._world_size = environment.rank, environment.world_size
         config = environment.config
@@ -201,7 +202,7 @@ class RankTelemetry:
         while self._digests and self._digests[0][0].arrived.query():
             started, collectives, updates = self._digests.popleft()
             digest = replace(started.result(), collectives=collectives, updates=updates)
-            self._tables.add_digest(digest)
+            self._tables.add_digest(replace(digest, unequal_random=self.unequal_random()))
 
     def begin_step(self, batch: Any) -> None:
         """The step has its batch."""
@@ -268,6 +269,7 @@ class RankTelemetry:
     def close(self) -> None:
         """Stop recording.  torch keeps a removed kernel, which must not keep the models."""
         self._models, self._warn, self.optimizer_state = {}, lambda text: None, lambda ranks: ()
+        self.unequal_random = bool
         if self._evidence is not None:
             self._evidence.close()
         self._hooks.close()

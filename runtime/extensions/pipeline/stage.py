@@ -26,6 +26,7 @@ from ftrain.runtime.extensions.pipeline.repartition import Tree, repartition
 from ftrain.runtime.extensions.pipeline.skipping import skip
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.overrides import inner_optimizers
+from ftrain.runtime.state.seeding.batch_groups import BatchGroup
 from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.training_state import TrainingState
@@ -52,6 +53,12 @@ class StageState:
         ranks are consecutive."""
         ranks, swap = self.pipeline.ranks, self.pipeline.partition.swap
         return [ranks.stages, ranks.replicas, int(swap), *[1] * ranks.consecutive]
+
+    @property
+    def batch_group(self) -> BatchGroup:
+        """The stages of this rank's replica."""
+        ranks = self.pipeline.ranks
+        return BatchGroup(ranks.replica, ranks.stages, ranks.replicas if ranks.consecutive else 1)
 
     @property
     def share(self) -> str:

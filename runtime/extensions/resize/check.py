@@ -122,14 +122,14 @@ class ResizeCheck(StepObserver):
         skips, run = self._lifecycle.skips, self._run
         if not skips.update_steps:
             return None
-        ranks = run.training.data_place[1]
+        groups = run.training.world_size // run.training.batch_group.size
         if self._passes is not None:
-            return Update(skips.update_steps, self._passes.most * ranks)
+            return Update(skips.update_steps, self._passes.most * groups)
         # An epoch's last update may be shorter.
         newest = (Skip(run.step - back, skips.update_steps) for back in (1, 2))
         batches = max(map(skips.batches_in, newest))
-        samples = max(skips.batch_samples() * run.data.uncounted_ranks, ranks)
-        return Update(skips.update_steps, batches * samples, in_samples=samples > ranks)
+        samples = max(skips.source().global_batch(groups), groups)
+        return Update(skips.update_steps, batches * samples, in_samples=samples > groups)
 
     def _rates(self) -> tuple[float, ...]:
         return rates_of(self._run.training.hyperparameters.live_groups())

@@ -6,6 +6,13 @@ from ftrain.recovery.protocol.resize_effect import ResizeEffect
 from ftrain.runtime.state.resize.history import Update
 from ftrain.runtime.step.accumulation import KEY
 
+_GLOBAL_GENERATORS = {
+    "python": "Python's generator",
+    "numpy": "NumPy's generator",
+    "torch": "torch's CPU generator",
+    "cuda": "torch's GPU generator",
+}
+
 
 def effect_line(effect: ResizeEffect, limit: str) -> str:
     """The global batch and the rate, before and after; ``limit`` says where the run now ends."""
@@ -38,6 +45,27 @@ def early_end(unit: str, done: int, end: int) -> str:
     return (
         f"warning: the loop was left at {unit} {done}, but after the resize the run ends at {unit} "
         f"{end}. If the script tests its limit itself, remove that test and launch again"
+    )
+
+
+def unequal_draws(generator: str, rank: int, other: int) -> str:
+    """The warning for two ranks whose ``generator`` was equal before the change."""
+    name = _GLOBAL_GENERATORS.get(generator, f"the generator {generator}")
+    return (
+        f"warning: ranks {rank} and {other} now draw different numbers from {name}, which was "
+        "equal on such ranks before the ranks or the layout changed. If they share a batch or a "
+        "shuffled order, training is wrong from here: seed them alike just before the loop, and "
+        "draw the same amount on each. Then go back with `ftrain checkpoints rollback`"
+    )
+
+
+def missing_samples(epoch: int, share: float) -> str:
+    """The warning for ranks that split different orders of the dataset."""
+    return (
+        f"warning: after the ranks or the layout changed, their samples don't add up: an epoch "
+        f"such as epoch {epoch} leaves out about {share:.0%} of the dataset, and repeats others. "
+        "The ranks' samplers shuffle differently: give the sampler a generator with the same seed "
+        "on all ranks, or seed them alike just before training"
     )
 
 

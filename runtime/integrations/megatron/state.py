@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import chain
 from types import SimpleNamespace
 from typing import Any
@@ -31,15 +32,13 @@ from ftrain.runtime.integrations.megatron.optimizer import WrappedOptimizer
 from ftrain.runtime.integrations.versions import check_version
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.replication import Unequal
+from ftrain.runtime.state.seeding.batch_groups import BatchGroup
 from ftrain.runtime.state.sharding import Holding, key_of, ranks_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState
 
 
 class MegatronState(TrainingState):
     """Adds the optimizers' slices, the loss scale and the RNG tracker, in Megatron's layout."""
-
-    # Tensor-parallel ranks must draw the same numbers, and data-parallel ones do by default.
-    derives_random_state = False
 
     def __init__(
         self,
@@ -88,6 +87,13 @@ class MegatronState(TrainingState):
     def data_place(self) -> tuple[int, int]:
         """See :attr:`TrainingState.data_place`."""
         return self._first.data_place
+
+    @cached_property
+    def batch_group(self) -> BatchGroup:
+        """All ranks of one data-parallel replica.  Their order has no stride, and a restore gives
+        each the state of a saved rank with the same part of the model."""
+        number, groups = self.data_place
+        return BatchGroup(number, self.world_size // groups, stride=0)
 
     def hookable(self) -> list[torch.optim.Optimizer]:
         """See :meth:`TrainingState.hookable`."""

@@ -33,6 +33,8 @@ Resizing:
 - ``remainder.py``: continues the epoch over such a dataset, without the samples already used.
 - ``stream_turns.py``: tests whether the ranks of a stream or sampler take turns in one order.
 - ``shuffle_order.py``: keeps the order of a framework's shuffled epoch.
+- ``saved_generators.py``: the generators in a saved position, some of which get new seeds.
+- ``epoch_samples.py``: checks that the ranks' samplers together cover an epoch.
 - ``wrap_around.py``: reads an epoch from its middle to its end, and then its beginning.
 
 Telling the user:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import random
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
@@ -20,16 +19,20 @@ from ftrain.runtime.state.data.libraries import library_state
 from ftrain.runtime.state.data.libraries.base import LibraryState
 from ftrain.runtime.state.data.sampling import from_torchdata
 from ftrain.runtime.state.random_state import (
+    GENERATORS,
     encoded_random_state,
+    generator_state,
+    is_generator,
     mix,
     random_state,
+    seed_generator,
+    set_generator_state,
     set_random_state,
 )
 
 Encoded = dict[str, bytes]
 """Values by name.  Encoding copies them and makes them comparable."""
 
-_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _PART_NAMES = {"sampler", "batch_sampler", "dataset", "collate_fn", "transform", "transforms"}
 _PART_NAMES |= {"data_collator"}  # inside the collate function of Hugging Face's Trainer
 _PART_LISTS = {"transforms", "datasets", "pipeline"}
@@ -213,14 +216,12 @@ class DataParts:
             f"{name}.{key}": (part, key)
             for name, part in self.parts.items()
             for key, value in _vars(part).items()
-            if isinstance(value, _GENERATORS)
-            and not isinstance(value, random.SystemRandom)
-            and value is not torch.default_generator
+            if is_generator(value)
         }
 
     def generators(self) -> Encoded:
         """The state of the parts' own generators."""
-        return {name: encode_tree(_get_state(one)) for name, one in self._live_generators()}
+        return {name: encode_tree(generator_state(one)) for name, one in self._live_generators()}
 
     def random(self) -> Encoded:
         """The state of the global generators and of the parts' own."""
@@ -232,7 +233,7 @@ class DataParts:
             set_random_state(random_state() | shared)
         for name, generator in self._live_generators():
             if name in states:
-                _set_state(generator, decode_tree(states[name]))
+                set_generator_state(generator, decode_tree(states[name]))
 
     @contextmanager
     def keeping_random(self) -> Iterator[None]:
@@ -246,17 +247,23 @@ class DataParts:
     def seed_generators(self, seed: int) -> None:
         """Seed each of the parts' own generators differently."""
         for number, (_, generator) in enumerate(self._live_generators()):
-            own = mix(seed, number)
-            if isinstance(generator, torch.Generator):
-                generator.manual_seed(own)
-            elif isinstance(generator, np.random.Generator):
-                generator.bit_generator.state = type(generator.bit_generator)(own).state
-            else:
-                generator.seed(own % 2**32)
+            seed_generator(generator, mix(seed, number))
+
+    def seeded_generators(self, seeds: Mapping[str, int]) -> Encoded:
+        """The states that the parts' own generators would have with ``seeds``, by name."""
+        with self.keeping_random():
+            for name, generator in self._live_generators():
+                if name in seeds:
+                    seed_generator(generator, seeds[name])
+            return {name: one for name, one in self.generators().items() if name in seeds}
+
+    def names_of(self, generator: Any) -> list[str]:
+        """The names of one of the parts' own generators; a loader and its sampler may share one."""
+        return [name for name, one in self._live_generators() if one is generator]
 
     def _live_generators(self) -> Iterator[tuple[str, Any]]:
         for name, (part, key) in self._generators.items():
-            if isinstance(generator := getattr(part, key, None), _GENERATORS):
+            if isinstance(generator := getattr(part, key, None), GENERATORS):
                 yield name, generator
 
 
@@ -344,23 +351,3 @@ def _is_counter_or_indices(value: Any) -> bool:
         elif type(one) not in (int, float, np.int64):
             return False
     return type(value) is int or (type(value) is not str and 0 < items <= _ATTRIBUTE_ITEMS_MAX)
-
-
-def _get_state(generator: Any) -> Any:
-    if isinstance(generator, np.random.Generator):
-        return generator.bit_generator.state
-    if isinstance(generator, np.random.RandomState):
-        return generator.get_state(legacy=False)
-    if isinstance(generator, random.Random):
-        version, words, gauss = generator.getstate()
-        return version, np.array(words, np.uint32), gauss
-    return generator.get_state()
-
-
-def _set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = state
-    elif isinstance(generator, random.Random):
-        generator.setstate((state[0], tuple(state[1].tolist()), state[2]))
-    else:
-        generator.set_state(state)

@@ -27,6 +27,7 @@ from torch.utils.data import (
 )
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.state.data import epoch_samples
 from ftrain.runtime.state.data.failed_batches import loads_in_process, watching
 from ftrain.runtime.state.data.libraries.huggingface_split import Rest, split_stream
 from ftrain.runtime.state.data.notices import (
@@ -39,6 +40,14 @@ from ftrain.runtime.state.data.remainder import Remainder
 from ftrain.runtime.state.data.repeats import repeat_notice, whole_step_notice
 from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator, digest
 from ftrain.runtime.state.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
+from ftrain.runtime.state.data.saved_generators import (
+    NOW,
+    ORDER,
+    SEED,
+    digests_of,
+    saved_digests,
+    with_seeds,
+)
 from ftrain.runtime.state.data.stream_turns import Reader
 from ftrain.runtime.state.data.turns import Turn, Turns
 from ftrain.runtime.state.data.workers import Workers, has_worker_processes, replaced
@@ -95,6 +104,8 @@ class DataPosition:
         }
         self._in_process = [*filter(loads_in_process, self._parts.parts.values())]
         self._seeding = digest([self.seed, self._parts.generators()])  # equal: seeded alike
+        self._set_up = self.generator_digests()
+        self._loaded: Mapping[str, Any] = {}  # the newest state that load() was given
         self._stretch = Stretch(world_size, 1)
         self._iterator: Iterator[Any] | None = None
         self._recorded: RecordedIterator | None = None
@@ -163,6 +174,7 @@ class DataPosition:
         self.epoch, self.index, self.seed = state["epoch"], state["index"], state["seed"]
         self._iterator = self._recorded = self._began = None
         self._announced = False
+        self._loaded = state
         self._saved = saved = {"at": self.index, **state}
         self._previous, self._ran_out = state.get("previous"), state.get("ran_out", False)
         self._previous_pending = self._previous is not None
@@ -224,6 +236,62 @@ class DataPosition:
     def _drop_workers(self) -> None:
         for workers in self._workers.values():
             workers.drop()
+
+    # ---- for regrouping the generators; see runtime/state/seeding/
+
+    def generator_digests(self) -> dict[str, int]:
+        """A digest of each of the data's own generators, and its seed."""
+        return digests_of(self._parts.generators()) | {SEED: mix(int(self.seed))}
+
+    def set_up_digests(self) -> dict[str, int]:
+        """Those before any restore, and of generators that ``set_epoch`` has created since."""
+        self._parts.find_generators()
+        return self.generator_digests() | self._set_up
+
+    def restored_digests(self) -> dict[str, int]:
+        """The digests of the generators' states in the loaded position."""
+        return saved_digests(self._loaded) if self._loaded and self.data is not None else {}
+
+    def regroup(self, seeds: Mapping[str, int]) -> None:
+        """Before the replay: take the loaded generators, with new ``seeds`` for some states."""
+        if (saved := self._saved) is None or self.data is None:
+            return
+        found = with_seeds(self._loaded, seeds, self._parts)
+        self.seed = found["seed"]
+        saved["generators"] = found["generators"]
+        saved["workers"] = found["workers"]
+        saved["seeding"] = self._seeding  # the generators are this rank's own now
+        if saved.get("began"):
+            saved["began"] = saved["began"] | {"random": found["began"]}
+        if record := saved.get("recorded"):
+            start = record["start"] | {"random": found["start"]}
+            saved["recorded"] = record | {"start": start, "log": found["log"]}
+        self._parts.set_random(found["generators"])
+        # The replay can't reproduce the saved rank's last batch from another seed.
+        self.dataset_changed |= any(key.startswith(ORDER) for key in seeds)
+
+    def epoch_samples(self) -> bytes:
+        """Before the replay: some of this rank's samples in the loaded epoch, if a sampler of
+        unknown order draws them and can do so twice.  See ``epoch_samples.py``."""
+        saved, parts, loader = self._saved or {}, self._parts, self._loader_of_unknown_order()
+        record = saved.get("recorded")
+        if loader is None or not record or self._place[1] == 1 or not parts.can_reread():
+            return b""
+        if not 0 < (length := _length(loader.dataset)) <= epoch_samples.SAMPLES_MAX:
+            return b""
+        before = parts.save(loaders=False)
+        try:
+            parts.restore(record["start"])
+            self._set_epoch()
+            parts.set_random(record["log"].get(0, {}))
+            sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+            return epoch_samples.watch(sampler, length)
+        finally:
+            parts.restore(before)
+
+    def _loader_of_unknown_order(self) -> Any:
+        """The map-style loader behind the data, unless its order is known; else None."""
+        return None
 
     # ---- for examining a resize
 
@@ -413,10 +481,9 @@ class DataPosition:
         """Whether the Session draws the loop's batches.  A range only counts the steps."""
         return self.data is not None and type(self.data) is not range
 
-    @property
-    def uncounted_ranks(self) -> int:
-        """The ranks that each draw a :meth:`group_batch`, if no sampler shards the data."""
-        return 1
+    def global_batch(self, groups: int) -> int:
+        """The samples of one step, if the ranks form so many ``groups`` that each share a batch."""
+        return self.group_batch() // self._place[1] * min(groups, self._place[1])
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
         """Requeue batches that were not trained on; False if their samples are unknown.
@@ -782,6 +849,7 @@ class LoaderPosition(DataPosition):
             if isinstance(getattr(owner, "generator", self), torch.Generator | None)
         ]
         self._user_seeds = [one and one.initial_seed() for _, one in self._user_generators]
+        self._set_up_seeds = self._user_seeds
 
     def state(self) -> dict[str, Any]:
         """The position at this boundary."""
@@ -793,6 +861,24 @@ class LoaderPosition(DataPosition):
         if len(seeds) == len(self._user_seeds) and state.get("place") == self._place:
             self._user_seeds = seeds
         super().load(state)
+
+    def regroup(self, seeds: Mapping[str, int]) -> None:
+        """See :meth:`DataPosition.regroup`."""
+        super().regroup(seeds)
+        self._user_seeds = self._set_up_seeds
+        order, source = self._stretch.order, self._sampler.source
+        if order is None or self._remainder is not None or not isinstance(source, RandomSampler):
+            return
+        # Each rank shuffles for itself, and the saved order follows the generator that drew it.
+        names = self._parts.names_of(source.generator) or ["torch"]
+        keys = [f"{ORDER}:{name}" for name in names]
+        if self._seed_given and source.generator is None:
+            keys = [f"{NOW}:{SEED}"]
+        if (seed := next((seeds[key] for key in keys if key in seeds), None)) is not None:
+            self._stretch = replace(self._stretch, order=replace(order, shuffle=seed))
+
+    def _loader_of_unknown_order(self) -> Any:
+        return self.loader if self._sampler.seat is None else None
 
     @property
     def shard_source(self) -> Any:
@@ -933,10 +1019,10 @@ class LoaderPosition(DataPosition):
         """See :meth:`DataPosition.group_batch`."""
         return self._sampler.batch_size * min(self._own[0], self._place[1])
 
-    @property
-    def uncounted_ranks(self) -> int:
-        """See :attr:`DataPosition.uncounted_ranks`."""
-        return self._place[1] if self._own[0] == 1 else 1
+    def global_batch(self, groups: int) -> int:
+        """See :meth:`DataPosition.global_batch`.  A DistributedSampler knows its own groups."""
+        shards = self._sampler.seat[0] if self._sampler.seat else 1
+        return self._sampler.batch_size * min(shards if shards > 1 else groups, self._place[1])
 
     def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
         if seat == self._seat or self._turns or not self.dealt or self._old_stateful:

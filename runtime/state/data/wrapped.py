@@ -91,6 +91,13 @@ class WrappedPosition(DataPosition):
         """See :meth:`DataPosition.group_batch`."""
         return self._batch_size * self._world_size
 
+    def global_batch(self, groups: int) -> int:
+        """See :meth:`DataPosition.global_batch`."""
+        return self._batch_size * min(groups, self._world_size)
+
+    def _loader_of_unknown_order(self) -> Any:
+        return None if _has_one_order(self._loader, self._world_size) else self._loader
+
     def state(self) -> dict[str, Any]:
         """See :meth:`DataPosition.state`."""
         state = super().state()

@@ -76,6 +76,29 @@ class RestoreBarrier:
             "failed or is stuck: see the other ranks' logs"
         )
 
+    def distribute(
+        self, rank: int, value: bytes, decide: Callable[[list[bytes]], list[bytes]]
+    ) -> bytes:
+        """This rank's part of what rank 0 makes of all ranks' values.
+
+        Like a collective, it has no timeout of its own: the script may run for long before it.
+        """
+        if self._store is None:
+            return decide([value])[0]
+        self._exchanges += 1
+        name = f"exchange{self._exchanges}"
+        values = [self._key(f"{name}/value{number}") for number in range(self._ranks)]
+        replies = [self._key(f"{name}/reply{number}") for number in range(self._ranks)]
+        forever = timedelta(seconds=_TIMEOUT_S_MAX)
+        with self._waiting():
+            self._store.set(values[rank], value)
+            if rank == 0:
+                self._store.wait(values, forever)
+                decided = decide([bytes(one) for one in self._store.multi_get(values)])
+                self._store.multi_set(replies, decided)
+            self._store.wait([replies[rank]], forever)
+            return bytes(self._store.get(replies[rank]))
+
     def _wait(self, name: str) -> None:
         with self._waiting(), suppress(RuntimeError):
             if self._store.add(self._key(f"{name}/count"), 1) == self._ranks:

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from random import randrange
+from secrets import randbelow
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -43,6 +43,13 @@ from ftrain.runtime.state.loading.readback import written_regions
 from ftrain.runtime.state.modules import current_name
 from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.replication import require_same_state
+from ftrain.runtime.state.seeding.regrouping import (
+    REGROUPING,
+    Regrouping,
+    may_regroup,
+    saved_rank,
+    splits_columns,
+)
 from ftrain.runtime.state.sharding import ranks_of
 from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
@@ -124,7 +131,7 @@ class Restoration:
         self._images: list[Source] = []
         self._more = more
         self._verify = verify
-        self._first_sample = randrange(_SAMPLED)
+        self._first_sample = randbelow(_SAMPLED)  # not from the script's generator
         self._readers = readers
         self.progress = progress or RestoreProgress()
         self._gpus: tuple[torch.device, ...] = ()  # of the tensors being filled
@@ -509,23 +516,38 @@ def restore(
     )
     restoration.progress.barrier.wait(Point.FILLED)
     state.finish_load()
-    if resized and restoration.progress.barrier.connects(state.world_size):
-        small[RESIZE] = _resize(restoration, small, rank, state.world_size)
+    connected = restoration.progress.barrier.connects(state.world_size)
+    if connected and may_regroup(small, state.batch_group, state.world_size):
+        _add_saved_ranks(restoration, small, state, resized=resized)
     return small
 
 
-def _resize(restoration: Restoration, small: dict[str, Any], rank: int, world_size: int) -> Resize:
-    """What the data position needs after a resize.  The ranks share the reading of old states."""
+def _add_saved_ranks(
+    restoration: Restoration, small: dict[str, Any], state: TrainingState, *, resized: bool
+) -> None:
+    """Add to ``small`` what the generators and the data position need of the other saved ranks.
+    The new ranks share the reading of those."""
     own, progress = restoration.own, restoration.progress
-    saved: list[dict[str, Any] | None] = []
-    for old in range(rank, restoration.world_size, world_size) if may_be_split(small) else ():
+    rank, world_size = state.rank, state.world_size
+    generators = []
+    positions: list[dict[str, Any] | None] = []
+    for old in range(rank, restoration.world_size, world_size):
         try:
-            other = small if small["world"][0] == old else restoration.small(old)
-            saved.append({key: other[key] for key in ("data", "dataset", "world") if key in other})
+            other = restoration.small(old)
         except (CorruptionError, RestoreError, StateError):  # the restore itself does not need it
-            saved.append(None)
+            positions.append(None)
+            continue
+        assert restoration.own is not None
+        generators.append(saved_rank(other, (one.place for one in restoration.own.plan.segments)))
+        other = small if small["world"][0] == old else other
+        positions.append({key: other[key] for key in ("data", "dataset", "world") if key in other})
     restoration.own = own
-    return Resize(rank, world_size, saved, progress.barrier.exchange, partial(progress.advance, 1))
+    splits = splits_columns(one.place for one in state.layout().tensors)
+    small[REGROUPING] = Regrouping(generators, splits, partial(progress.barrier.distribute, rank))
+    if resized:
+        positions = positions if may_be_split(small) else []
+        advance = partial(progress.advance, 1)
+        small[RESIZE] = Resize(rank, world_size, positions, progress.barrier.exchange, advance)
 
 
 def _is_lost(tensor: StateTensor, lost: str) -> bool:
