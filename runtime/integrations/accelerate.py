@@ -64,6 +64,14 @@ class _PreparedPosition(WrappedPosition):
         # They hold neither the order of later epochs nor, at an epoch's end, the prefetched batch.
         self._parts.ignore_loader_states()
 
+    def set_up_digests(self) -> dict[str, int]:
+        """Accelerate gives some generators rank 0's state in each epoch, however they began."""
+        kinds = getattr(self.data, "rng_types", None) or ()
+        shared = (
+            self._parts.names_of(self.data.synchronized_generator) if "generator" in kinds else []
+        )
+        return super().set_up_digests() | dict.fromkeys(shared, 0)
+
     def global_batch(self, groups: int) -> int:
         if groups == self._world_size:
             return super().global_batch(groups)

@@ -250,7 +250,9 @@ class DataPosition:
 
     def restored_digests(self) -> dict[str, int]:
         """The digests of the generators' states in the loaded position."""
-        return saved_digests(self._loaded) if self._loaded and self.data is not None else {}
+        if not self._loaded or self.data is None:
+            return {}
+        return saved_digests(self._loaded, self._parts.generators())
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
         """Before the replay: take the loaded generators, with new ``seeds`` for some states."""
@@ -269,6 +271,11 @@ class DataPosition:
         self._parts.set_random(found["generators"])
         # The replay can't reproduce the saved rank's last batch from another seed.
         self.dataset_changed |= any(key.startswith(ORDER) for key in seeds)
+
+    def _new_order_seed(self, sampler: Any, seeds: Mapping[str, int]) -> int | None:
+        """The seed among ``seeds`` of the generator from which ``sampler`` has drawn the epoch."""
+        names = self._parts.names_of(sampler.generator) or ["torch"]
+        return seeds.get(f"{ORDER}:{names[-1]}")
 
     def epoch_samples(self) -> bytes:
         """Before the replay: some of this rank's samples in the loaded epoch, if a sampler of
@@ -870,11 +877,10 @@ class LoaderPosition(DataPosition):
         if order is None or self._remainder is not None or not isinstance(source, RandomSampler):
             return
         # Each rank shuffles for itself, and the saved order follows the generator that drew it.
-        names = self._parts.names_of(source.generator) or ["torch"]
-        keys = [f"{ORDER}:{name}" for name in names]
+        seed = self._new_order_seed(source, seeds)
         if self._seed_given and source.generator is None:
-            keys = [f"{NOW}:{SEED}"]
-        if (seed := next((seeds[key] for key in keys if key in seeds), None)) is not None:
+            seed = seeds.get(f"{NOW}:{SEED}")
+        if seed is not None:
             self._stretch = replace(self._stretch, order=replace(order, shuffle=seed))
 
     def _loader_of_unknown_order(self) -> Any:

@@ -51,6 +51,7 @@ class RecordedIterator:
         self._expected: Encoded = {}  # generators, as a replay would have them now
         self._log: dict[int, Encoded] = {}  # by item: generators that others had advanced
         self._draws: dict[int, dict[str, Any]] = {}  # the newest, by item
+        self._first_random: Encoded = {}  # generators for the next draw alone
         self._kept = KeptChanges(parts.kept)
 
     def start(self, count: int = 0) -> None:
@@ -134,6 +135,11 @@ class RecordedIterator:
         if self._ended:
             raise StopIteration
         parts, number = self._parts, self._count
+        if self._first_random:
+            with parts.keeping_random():
+                parts.set_random(self._first_random)
+                self._first_random = {}
+                return next(self)
         self._kept.before_draw(number)
         parts.set_random(self._log.get(number, {}))
         random, before = parts.random(), parts.states()

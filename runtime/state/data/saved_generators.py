@@ -6,7 +6,7 @@ and the states of all generators that the epoch's order was drawn from.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import xxhash
@@ -19,6 +19,13 @@ from ftrain.runtime.state.random_state import mix, random_digests, reseeded
 NOW = "now"
 ORDER = "order"
 SEED = "data.seed"  # the name of the position's seed among the generators
+MISSING = 0  # in place of a digest: the saved position lacks this generator
+
+
+def at_time(time: str, by_key: Mapping[str, Any]) -> dict[str, Any]:
+    """The entries for the states of one time, by generator."""
+    prefix = f"{time}:"
+    return {key.removeprefix(prefix): one for key, one in by_key.items() if key.startswith(prefix)}
 
 
 def digests_of(states: Encoded) -> dict[str, int]:
@@ -27,11 +34,15 @@ def digests_of(states: Encoded) -> dict[str, int]:
     return own | random_digests(_global_state(states))
 
 
-def saved_digests(state: Mapping[str, Any]) -> dict[str, int]:
-    """The digests of a saved position's generators, by key."""
-    now = digests_of(state.get("generators", {})) | {SEED: mix(int(state["seed"]))}
+def saved_digests(state: Mapping[str, Any], live: Iterable[str] = ()) -> dict[str, int]:
+    """The digests of a saved position's generators by key, and of the ``live`` ones that it lacks:
+    Accelerate gives a sampler a generator only if there are several ranks."""
+    missing = dict.fromkeys(live if "generators" in state else (), MISSING)
+    now = missing | digests_of(state.get("generators", {})) | {SEED: mix(int(state["seed"]))}
     found = {f"{NOW}:{name}": one for name, one in now.items()}
-    return found | {f"{ORDER}:{name}": one for name, one in digests_of(_order(state)).items()}
+    if order := _order(state):
+        found |= {f"{ORDER}:{name}": one for name, one in (missing | digests_of(order)).items()}
+    return found
 
 
 def with_seeds(
@@ -66,8 +77,8 @@ def _order(state: Mapping[str, Any]) -> Encoded:
 
 
 def _seeded(states: Encoded, time: str, seeds: Mapping[str, int], parts: DataParts) -> Encoded:
-    """New states for those of ``states`` that have a seed."""
-    wanted = {name: seeds[f"{time}:{name}"] for name in states if f"{time}:{name}" in seeds}
+    """New states, in place of those among ``states``, for the generators that have a seed."""
+    wanted = at_time(time, seeds)
     found = parts.seeded_generators(wanted)
     before = _global_state(states)
     after = reseeded(before, wanted)

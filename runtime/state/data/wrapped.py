@@ -95,6 +95,15 @@ class WrappedPosition(DataPosition):
         """See :meth:`DataPosition.global_batch`."""
         return self._batch_size * min(groups, self._world_size)
 
+    def regroup(self, seeds: Mapping[str, int]) -> None:
+        """See :meth:`DataPosition.regroup`."""
+        super().regroup(seeds)
+        if self._order is None or self._drawing["in_turn"]:
+            return
+        # Each rank shuffles for itself, and must not repeat another's order.
+        if self._new_order_seed(samplers_of(self._loader)[-1], seeds) is not None:
+            self._order.state = b""
+
     def _loader_of_unknown_order(self) -> Any:
         return None if _has_one_order(self._loader, self._world_size) else self._loader
 
@@ -354,6 +363,11 @@ class _Replay(RecordedIterator):
     def _open(self, count: int) -> None:
         super()._open(count)
         self._iterator = map(self._position._arrived, itertools.count(count), self._iterator)
+
+    def restart(self, record: Mapping[str, Any]) -> None:
+        """The framework shuffles only at the first draw, which comes after the replay."""
+        super().restart(record)
+        self._first_random = self._parts.random() | record["log"].get(0, {})
 
     def record(self, consumed: int) -> dict[str, Any]:
         """The record, plus the draw that prefetched the last item, if that moved a cursor."""

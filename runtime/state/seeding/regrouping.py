@@ -17,7 +17,7 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.runtime.base.patching.catalog import RESIZE_CHECK
 from ftrain.runtime.base.patching.switches import contained, is_on
 from ftrain.runtime.state.data.position import DataPosition
-from ftrain.runtime.state.data.saved_generators import NOW, saved_digests
+from ftrain.runtime.state.data.saved_generators import NOW, at_time, saved_digests
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import (
     generator_digest,
@@ -28,7 +28,7 @@ from ftrain.runtime.state.random_state import (
     seed_generator,
 )
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
-from ftrain.runtime.state.seeding.rules import Apart, Decision, Rank, decide, generator_of
+from ftrain.runtime.state.seeding.rules import Decision, Pattern, Rank, decide
 
 STATE_KEY = "seeding"
 REGROUPING = "regrouping"  # the key under which a restore adds a Regrouping to the saved state
@@ -43,7 +43,7 @@ class Record(msgspec.Struct, frozen=True):
 
     group: BatchGroup
     set_up: dict[str, int] = {}  # digests at the start of this process's loop
-    apart: dict[str, Apart] = {}
+    patterns: dict[str, Pattern] = {}
     differs_in_group: bool = False  # since a change, and unlike before it
 
 
@@ -138,7 +138,7 @@ class Seeding:
         self._regrouping = small.get(REGROUPING)
         if (record := record_of(small)) is not None:
             differs = record.differs_in_group and self._regrouping is None
-            self.update(apart=record.apart, differs_in_group=differs)
+            self.update(patterns=record.patterns, differs_in_group=differs)
         if self._regrouping is not None:
             self._saved = saved_rank(small)
             self._saved_size = small["world"][1]
@@ -166,7 +166,7 @@ class Seeding:
         self.change = None
         if (decision := self._decide(position.restored_digests())) is not None:
             position.regroup(decision.seeds)
-            self.change = Change(_at(NOW, decision.alike), position.epoch)
+            self.change = Change(at_time(NOW, decision.alike), position.epoch)
             with contained(RESIZE_CHECK):
                 self.change.samples = position.epoch_samples() if is_on(RESIZE_CHECK) else b""
 
@@ -182,12 +182,12 @@ class Seeding:
         self._regrouping = None
         if decision is None or self.change is None:
             return now, at_epoch
-        self.change.alike |= _at(NOW, decision.alike)
-        seeds = _at(NOW, decision.seeds)
+        self.change.alike |= at_time(NOW, decision.alike)
+        seeds = at_time(NOW, decision.seeds)
         for name in held.keys() & seeds.keys():
             seed_generator(held[name], seeds[name])
         if at_epoch is not None:
-            at_epoch = reseeded(at_epoch, _at(_EPOCH, decision.seeds))
+            at_epoch = reseeded(at_epoch, at_time(_EPOCH, decision.seeds))
         return reseeded(now, seeds), at_epoch
 
     def observe_kept(self) -> None:
@@ -217,13 +217,13 @@ class Seeding:
             offers = [msgspec.msgpack.decode(value, type=_Offer) for value in values]
             ranks = [offer.own for offer in offers]
             old = _merged(one for offer in offers for one in offer.saved)
-            decisions = decide(ranks, old, self._saved_size, record.apart, self._step)
+            decisions = decide(ranks, old, self._saved_size, record.patterns, self._step)
             return list(map(msgspec.msgpack.encode, decisions))
 
         reply = regrouping.distribute(msgspec.msgpack.encode(_Offer(own, saved)), decide_for_all)
         decision = msgspec.msgpack.decode(reply, type=Decision | None)
         if decision is not None:
-            self.update(apart=record.apart | decision.apart)
+            self.update(patterns=record.patterns | decision.patterns)
         return decision
 
 
@@ -247,8 +247,3 @@ def _digests(now: _Random, at_epoch: _Random | None, held: Mapping[str, Any]) ->
     if at_epoch is not None:
         found |= {f"{_EPOCH}:{name}": one for name, one in random_digests(at_epoch).items()}
     return found
-
-
-def _at(time: str, by_key: Mapping[str, Any]) -> dict[str, Any]:
-    """The entries for the states of one time, by generator."""
-    return {generator_of(key): one for key, one in by_key.items() if key.startswith(f"{time}:")}

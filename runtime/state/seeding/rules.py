@@ -16,16 +16,24 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 
+from ftrain.runtime.state.data.saved_generators import MISSING
 from ftrain.runtime.state.random_state import mix
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
 
 
-class Apart(msgspec.Struct, frozen=True):
-    """Where ranks that the set-up had seeded alike came apart in training.  None: never seen."""
+class Pattern(msgspec.Struct, frozen=True):
+    """What training has done to a generator, apart from drawing.  None: no saved run has shown it.
 
-    across_groups: bool | None = None
-    within_groups: bool | None = None
+    A script may seed its ranks after its set-up, in each epoch for example.
+    """
+
+    # Ranks that the set-up had seeded differently have become equal, so the set-up does not count.
+    ignores_set_up: bool = False
+    # Ranks that it had seeded alike have come apart: those of different batch groups, or of one.
+    apart_across_groups: bool | None = None
+    apart_within_groups: bool | None = None
 
 
 class Rank(msgspec.Struct, frozen=True):
@@ -45,7 +53,7 @@ class Decision(msgspec.Struct):
     """What one new rank does."""
 
     seeds: dict[str, int] = {}  # by key; it keeps the other states
-    apart: dict[str, Apart] = {}  # by key; to be saved
+    patterns: dict[str, Pattern] = {}  # by key; to be saved
     alike: dict[str, str] = {}  # by key: ranks with the same label drew alike before the change
 
 
@@ -53,7 +61,7 @@ def decide(
     ranks: Sequence[Rank],
     saved: Sequence[Rank],
     saved_size: int,
-    known: Mapping[str, Apart],
+    known: Mapping[str, Pattern],
     step: int,
 ) -> Sequence[Decision | None]:
     """The decision for each of the new ``ranks``; None if neither they nor the layout have changed.
@@ -64,14 +72,16 @@ def decide(
     same_kind = _is_same_kind(ranks, saved)
     if same_kind and saved_size == len(ranks):
         return [None] * len(ranks)
+    if same_kind and saved[0].group is None:
+        saved = _as_set_up_now(saved, ranks)
     decisions = [Decision() for _ in ranks]
     for key in sorted({key for rank in ranks for key in rank.states}):
-        apart = _apart(key, saved, known.get(key, Apart()))
-        classes = _classes(key, ranks, apart, same_kind=same_kind)
+        pattern = _pattern(key, saved, known.get(key, Pattern()))
+        classes = _classes(key, ranks, pattern, same_kind=same_kind)
         seeds = _seeds(key, ranks, classes, step)
         labels = _alike(key, ranks, saved, classes)
         for decision, seed, label in zip(decisions, seeds, labels, strict=True):
-            decision.apart[key] = apart
+            decision.patterns[key] = pattern
             if seed is not None:
                 decision.seeds[key] = seed
             if label:
@@ -79,7 +89,7 @@ def decide(
     return decisions
 
 
-def generator_of(key: str) -> str:
+def _generator_of(key: str) -> str:
     """The name of the generator that has the state ``key``."""
     return key.partition(":")[2]
 
@@ -103,47 +113,65 @@ def _places(ranks: Sequence[Rank]) -> list[tuple[int, int]]:
     return places
 
 
-def _apart(key: str, saved: Sequence[Rank], known: Apart) -> Apart:
-    """Compare saved ranks that were seeded alike: a script may seed them after its set-up."""
-    generator = generator_of(key)
+def _as_set_up_now(saved: Sequence[Rank], ranks: Sequence[Rank]) -> list[Rank]:
+    """An older run's ranks, with the groups and the set-up of those that continue them."""
+    successors = {rank.source: rank for rank in reversed(ranks)}
+    return [
+        replace(one, group=successors[one.source].group, set_up=successors[one.source].set_up)
+        for one in saved
+        if one.source in successors
+    ]
+
+
+def _pattern(key: str, saved: Sequence[Rank], known: Pattern) -> Pattern:
+    """Compare the saved ranks' states with how they were seeded."""
+    old = [
+        (rank.set_up.get(_generator_of(key)), rank.states[key], number, place)
+        for rank, (number, place) in zip(saved, _places(saved), strict=True)
+        if rank.group is not None and rank.states.get(key, MISSING) != MISSING
+    ]
+    pairs = {(set_up, state) for set_up, state, *_ in old}
+    ignores_set_up = known.ignores_set_up or len({state for _, state in pairs}) < len(pairs)
     by_group: dict[Hashable, list[int]] = defaultdict(list)
     by_place: dict[Hashable, list[int]] = defaultdict(list)
-    for rank, (number, place) in zip(saved, _places(saved), strict=True):
-        if rank.group is not None and key in rank.states:
-            by_group[rank.set_up.get(generator), number].append(rank.states[key])
-            by_place[rank.set_up.get(generator), place].append(rank.states[key])
-    across = [len(set(states)) > 1 for states in by_place.values() if len(states) > 1]
-    within = [len(set(states)) > 1 for states in by_group.values() if len(states) > 1]
-    return Apart(
-        any(across) if across else known.across_groups,
+    for set_up, state, number, place in old:
+        seeded = None if ignores_set_up else set_up
+        by_group[seeded, number].append(state)
+        by_place[seeded, place].append(state)
+    across = [not _all_equal(states) for states in by_place.values() if len(states) > 1]
+    within = [not _all_equal(states) for states in by_group.values() if len(states) > 1]
+    return Pattern(
+        ignores_set_up,
+        any(across) if across else known.apart_across_groups,
         # One group may differ only because a logger on rank 0 has drawn numbers.
-        all(within) if within else known.within_groups,
+        all(within) if within else known.apart_within_groups,
     )
 
 
-def _classes(key: str, ranks: Sequence[Rank], apart: Apart, *, same_kind: bool) -> list[int]:
-    """Each rank's class, as the number of its first rank."""
-    across_groups = apart.within_groups if apart.across_groups is None else apart.across_groups
-    first_of_role: dict[Hashable, int] = {}
-    first_of_state: dict[Hashable, int] = {}
-    continued: set[int] = set()  # saved ranks
+def _classes(key: str, ranks: Sequence[Rank], pattern: Pattern, *, same_kind: bool) -> list[int]:
+    """Each rank's class, as the number of one of its ranks."""
+    within_groups = pattern.apart_within_groups
+    across_groups = pattern.apart_across_groups
+    if across_groups is None:
+        across_groups = within_groups
+    # With the same kind of layout, the first rank that has a saved rank's state continues it.
+    first_with = {rank.source: index for index, rank in reversed(list(enumerate(ranks)))}
+    successors = set(first_with.values()) if same_kind else set()
     places = _places(ranks)
-    is_successor = []
-    for rank in ranks:
-        is_successor.append(same_kind and rank.source not in continued)
-        continued.add(rank.source)
-    classes = [-1] * len(ranks)
-    # The saved ranks' successors come first, so that an added rank can join one's class.
-    for index in sorted(range(len(ranks)), key=lambda index: not is_successor[index]):
+    class_of_state: dict[Hashable, int] = {}
+    class_of_role: dict[Hashable, int] = {}
+    classes = [0] * len(ranks)
+    # Successors come first, so that an added rank can join the class of one.
+    for index in sorted(range(len(ranks)), key=lambda index: index not in successors):
         rank = ranks[index]
         number, place = places[index]
-        set_up = rank.set_up.get(generator_of(key))
-        role = set_up, number if across_groups else None, place if apart.within_groups else None
-        if is_successor[index]:
-            classes[index] = first_of_state.setdefault((set_up, rank.states.get(key)), index)
-            first_of_role.setdefault(role, classes[index])
+        seeded = None if pattern.ignores_set_up else rank.set_up.get(_generator_of(key))
+        role = seeded, number if across_groups else None, place if within_groups else None
+        if index in successors:
+            classes[index] = class_of_state.setdefault((seeded, rank.states.get(key)), index)
+            class_of_role.setdefault(role, classes[index])
         else:
-            classes[index] = first_of_role.setdefault(role, index)
+            classes[index] = class_of_role.setdefault(role, index)
     return classes
 
 
@@ -155,7 +183,7 @@ def _seeds(key: str, ranks: Sequence[Rank], classes: Sequence[int], step: int) -
             held[first].add(rank.states[key])
     # The step counts too: a state may be unchanged since the last time that it gave a seed.
     base = mix(_hash(key), step, *sorted(set().union(*held.values())))
-    kept: set[int] = set()
+    kept = {MISSING}
     seeds: dict[int, int] = {}
     for first, states in sorted(held.items()):
         if len(states) == 1 and kept.isdisjoint(states):
@@ -172,8 +200,8 @@ def _alike(
     key: str, ranks: Sequence[Rank], saved: Sequence[Rank], classes: Sequence[int]
 ) -> list[str]:
     """Labels for the ranks that should draw alike, going by the saved run; "" for the others."""
-    generator = generator_of(key)
-    old = [one for one in saved if key in one.states]
+    generator = _generator_of(key)
+    old = [one for one in saved if one.states.get(key, MISSING) != MISSING]
     if all(one.states[key] == one.set_up.get(generator) for one in old):  # never used
         return [""] * len(ranks)
     groups: dict[int, list[int]] = defaultdict(list)

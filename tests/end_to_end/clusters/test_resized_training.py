@@ -78,6 +78,7 @@ def test_a_sessions_limit_and_schedule_follow_a_shrink(tmp_path):
     [
         ("huggingface", 48, 1),
         ("huggingface", 107, 2),
+        ("huggingface by length", 48, 1),
         ("lightning", 48, 1),
         ("lightning", 107, 2),
         ("accelerate", 48, 1),
@@ -88,6 +89,9 @@ def test_a_job_shrinks_grows_and_finishes_its_epochs(
 ):
     for name, value in {"SAMPLES": samples, "ACCUMULATE": accumulate, "EPOCHS": 7}.items():
         monkeypatch.setenv(name, str(value))
+    if kind.endswith(" by length"):  # its sampler shuffles with the global generator
+        kind = kind.removesuffix(" by length")
+        monkeypatch.setenv("BY_LENGTH", "1")
     (tmp_path / "slow-2").touch()
     attach = ["--attach"] * (kind != "accelerate")
     with (
@@ -104,6 +108,7 @@ def test_a_job_shrinks_grows_and_finishes_its_epochs(
         batches = [(one["batch_before"], one["batch"]) for one in effects[-2:]]
         assert batches == [(6 * accumulate, 4 * accumulate), (4 * accumulate, 6 * accumulate)]
         require_one_decay(tmp_path, launch, slope=BASE / 50)
+        assert not launch.events("unequal_draws")
         steps = len(updates(tmp_path))
         if kind == "huggingface":
             assert f"ended at step {steps} of {steps}" in launch.shown

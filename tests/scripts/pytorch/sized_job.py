@@ -134,7 +134,7 @@ def huggingface():
             super().__init__()
             self.network = network
 
-        def forward(self, batch):
+        def forward(self, batch, input_ids=None):
             return {"loss": loss_of(self.network, batch)}
 
     class Stream(torch.utils.data.IterableDataset):
@@ -161,9 +161,12 @@ def huggingface():
         save_strategy="no",
         report_to=[],
         disable_tqdm=True,
+        train_sampling_strategy="group_by_length" if "BY_LENGTH" in os.environ else "random",
         deepspeed=DEEPSPEED if "DEEPSPEED" in os.environ else None,
     )
     rows = [{"batch": sample} for sample in range(SAMPLES)]
+    if "BY_LENGTH" in os.environ:
+        rows = [row | {"input_ids": [0]} for row in rows]
     if "STREAM" in os.environ:
         rows = Stream()
     trainer = Trainer(Model(), arguments, train_dataset=rows, callbacks=[Recorder()])
