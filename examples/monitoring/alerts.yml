@@ -157,6 +157,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The replicas' parameters have differed in this launch
+      - alert: FtrainUnequalRandomNumbers
+        expr: ftrain_verdicts_total{syndrome="unequal_random_numbers"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Ranks that share a batch draw different random numbers, and their replicas differ
       - alert: FtrainStraggler
         expr: ftrain_stragglers > 0
         for: 10m

@@ -726,6 +726,16 @@ def test_a_deviating_replica_is_named_once(replicas, named):
     assert found.evidence["last_equal_step"] == 100
 
 
+def test_replicas_that_differ_by_their_random_numbers_are_not_called_corrupt():
+    job = Job(ranks=2)
+    for step, rank in (100, 0), (100, 1), (200, 0), (200, 1):
+        digest = ReplicaDigest(rank, step, 9, 2, rank * (step > 100), unequal_random=True)
+        job.report(rank, digests=(digest,))
+    found = job.only()
+    assert (found.syndrome, found.step) == ("unequal_random_numbers", 200)
+    assert "corrupt" not in found.text
+
+
 def test_a_report_survives_the_wire():
     place = {"node": 0, "epoch": 1, "first_rank": 0, "local_world": 1, "world_size": 2}
     steps = (StepTimes(0, 1, 2**62, 0.1, 0.2, 0.3),)

@@ -263,9 +263,11 @@ class DataPosition:
         saved["generators"] = found["generators"]
         saved["workers"] = found["workers"]
         saved["seeding"] = self._seeding  # the generators are this rank's own now
-        if saved.get("began"):
+        if self._previous is not None:  # its replay loads a seed too
+            self._previous = self._previous | {"seed": self.seed}
+        if saved.get("began") and "began" in found:
             saved["began"] = saved["began"] | {"random": found["began"]}
-        if record := saved.get("recorded"):
+        if (record := saved.get("recorded")) and "start" in found:
             start = record["start"] | {"random": found["start"]}
             saved["recorded"] = record | {"start": start, "log": found["log"]}
         self._parts.set_random(found["generators"])
@@ -874,7 +876,8 @@ class LoaderPosition(DataPosition):
         super().regroup(seeds)
         self._user_seeds = self._set_up_seeds
         order, source = self._stretch.order, self._sampler.source
-        if order is None or self._remainder is not None or not isinstance(source, RandomSampler):
+        is_shared = self._remainder is not None or self._seat is not None
+        if order is None or is_shared or not isinstance(source, RandomSampler):
             return
         # Each rank shuffles for itself, and the saved order follows the generator that drew it.
         seed = self._new_order_seed(source, seeds)

@@ -136,6 +136,7 @@ class Seeding:
     def load(self, small: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
         self._regrouping = small.get(REGROUPING)
+        self.change = None
         if (record := record_of(small)) is not None:
             differs = record.differs_in_group and self._regrouping is None
             self.update(patterns=record.patterns, differs_in_group=differs)
@@ -163,7 +164,6 @@ class Seeding:
         if self._regrouping is None or self._data_done:
             return
         self._data_done = True
-        self.change = None
         if (decision := self._decide(position.restored_digests())) is not None:
             position.regroup(decision.seeds)
             self.change = Change(at_time(NOW, decision.alike), position.epoch)

@@ -132,6 +132,11 @@ ALERTS = {
     "ApproximateRestore": ('ftrain_restores_total{source="checkfree"}', "0x70", "0x65 1x5"),
     "Hang": ('ftrain_verdicts_total{syndrome="communication_hang"}', "0x30 1x40", "0x65 1x5"),
     "SilentCorruption": ('ftrain_verdicts_total{syndrome="silent_corruption"}', "0x70", "0x5 1x65"),
+    "UnequalRandomNumbers": (
+        'ftrain_verdicts_total{syndrome="unequal_random_numbers"}',
+        "0x70",
+        "0x5 1x65",
+    ),
     "Straggler": ('ftrain_stragglers{kind="rank"}', "0x65 1x5", "0x30 1x40"),
     "LearningStopped": ("ftrain_learning_stopped", "1x30 0x40", "0x65 1x5"),
     "NoSpare": ("ftrain_spares", "1x70", "0x70"),
