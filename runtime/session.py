@@ -167,10 +167,9 @@ class Session:
             environment.world_size,
             override_hyperparameters=override_hyperparameters or _overrides(environment),
         )
-        rank, world_size = training.data_place
-        if stage is not None:  # the stages of a replica read the same data
-            rank, world_size = stage.pipeline.replica, stage.pipeline.replicas
+        if stage is not None:
             training.batch_group = stage.batch_group
+        rank, world_size = stage.data_place if stage is not None else training.data_place
         wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)

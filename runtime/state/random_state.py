@@ -78,11 +78,16 @@ def reseeded(state: Mapping[str, Any], seeds: Mapping[str, int]) -> dict[str, An
     return found
 
 
+def derived_random_state(state: dict[str, Any], number: int) -> dict[str, Any]:
+    """New seeds for all generators.  Each follows from that generator's old state and ``number``,
+    so two ranks' equal generators stay equal.  Raises as :func:`set_random_state`."""
+    return reseeded(state, {name: mix(one, number) for name, one in random_digests(state).items()})
+
+
 def newcomer_random_state(state: dict[str, Any], rank: int) -> dict[str, Any]:
-    """Derive a newcomer's RNG state from another's ``state`` and from ``rank`` alone, so that the
-    two draw other numbers.  Each generator's new state follows from its own old one, so equal ones
-    stay equal.  Raises as :func:`set_random_state`."""
-    return reseeded(state, {name: mix(one, rank) for name, one in random_digests(state).items()})
+    """Derive a new rank's RNG state from another rank's ``state`` and from ``rank`` alone, so that
+    no two ranks draw the same numbers.  Raises as :func:`set_random_state`."""
+    return derived_random_state(state, mix(rank, *random_digests(state).values()))
 
 
 def is_generator(value: object) -> bool:

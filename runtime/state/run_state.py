@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -26,7 +27,13 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.long_work import LongWork
 from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
-from ftrain.runtime.state.random_state import newcomer_random_state, random_state, set_random_state
+from ftrain.runtime.state.random_state import (
+    derived_random_state,
+    mix,
+    newcomer_random_state,
+    random_state,
+    set_random_state,
+)
 from ftrain.runtime.state.resize import history
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.seeding import regrouping
@@ -236,7 +243,7 @@ class RunState:
         self.seeding.load(small)
         # Ranks without a process group can't compare their generators, so each new one is apart.
         is_new = rank >= small["world"][1] and not self.seeding.is_pending
-        self._load_own(small, rank if is_new else None)
+        self._load_own(small, partial(newcomer_random_state, rank=rank) if is_new else None)
         same_ranks = small["world"] == [rank, self.training.world_size]
 
         self._note_differences(small)
@@ -330,7 +337,8 @@ class RunState:
             self.training.reload_small({**small["state"], "state_dict": {}})
         if self.random is None or self.step != small["step"]:  # else this rank's own is current
             self.seeding.cancel()
-            self._load_own(small, group if alike else group + (self.data.shard << 16))
+            number = mix(group, small["step"], 0 if alike else self.data.shard)
+            self._load_own(small, partial(derived_random_state, number=number))
         if alike or self.data.follows_steps:
             self.data.load_from_peer(small["data"])
         self.dataset.follow_peer(small)
@@ -340,10 +348,10 @@ class RunState:
         fleet: Mapping[str, Any] = small["fleet"]
         return fleet
 
-    def _load_own(self, small: Mapping[str, Any], newcomer: int | None) -> None:
-        """Load what differs between ranks.  A newcomer derives RNG state that nobody else has."""
+    def _load_own(self, small: Mapping[str, Any], derive: Callable[[Any], Any] | None) -> None:
+        """Load what differs between ranks.  ``derive`` makes RNG state that nobody else has."""
         self.random, self.epoch_random = (
-            state if state is None or newcomer is None else newcomer_random_state(state, newcomer)
+            state if state is None or derive is None else derive(state)
             for state in (small["random"], small.get("epoch_random"))
         )
         self.user.clear()  # in place: the script may hold a reference

@@ -55,6 +55,11 @@ class StageState:
         return [ranks.stages, ranks.replicas, int(swap), *[1] * ranks.consecutive]
 
     @property
+    def data_place(self) -> tuple[int, int]:
+        """This rank's replica, and their number.  The stages of a replica read the same data."""
+        return self.pipeline.replica, self.pipeline.replicas
+
+    @property
     def batch_group(self) -> BatchGroup:
         """The stages of this rank's replica."""
         ranks = self.pipeline.ranks

@@ -244,7 +244,7 @@ class DataPosition:
         return digests_of(self._parts.generators()) | {SEED: mix(int(self.seed))}
 
     def set_up_digests(self) -> dict[str, int]:
-        """Those before any restore, and of generators that ``set_epoch`` has created since."""
+        """The generators' digests before any restore, or else as ``set_epoch`` has made them."""
         self._parts.find_generators()
         return self.generator_digests() | self._set_up
 

@@ -81,6 +81,8 @@ def record_of(small: Mapping[str, Any]) -> Record | None:
 
 def may_regroup(small: Mapping[str, Any], group: BatchGroup, world_size: int) -> bool:
     """Whether the ranks have to compare their generators.  All of them come to the same answer."""
+    if "world" not in small:  # only a model and its optimizer were saved
+        return False
     if small["world"][1] != world_size:
         return True
     record = record_of(small)

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Sampler
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import epoch_samples
 from ftrain.runtime.state.data.wrapped import WrappedPosition
-from ftrain.runtime.state.random_state import newcomer_random_state, random_digests, random_state
+from ftrain.runtime.state.random_state import derived_random_state, random_digests, random_state
 from ftrain.runtime.state.seeding import regrouping, rules
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
 
@@ -200,7 +200,7 @@ def test_a_group_that_joins_a_fleet_keeps_equal_generators_equal():
     for rank in range(2):
         torch.manual_seed(0)
         random.seed(rank)
-        states.append(random_digests(newcomer_random_state(random_state(), 3)))
+        states.append(random_digests(derived_random_state(random_state(), 3)))
     assert states[0]["torch"] == states[1]["torch"] != random_digests(random_state())["torch"]
     assert states[0]["python"] != states[1]["python"]
 
