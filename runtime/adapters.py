@@ -38,6 +38,7 @@ class Adapter:
         unwrap_object: an object with ``state_dict``, for one of the framework's without.
         state_type: the class that saves these models and optimizers, given ``replicas``.
         open_data: the position in this data, given the seed, the rank and the world size.
+        resumed: called once a Session has restored its run, with the Unix time of that run's start.
     """
 
     features: Callable[[Collection[Module]], Iterable[Feature]] = lambda models: ()
@@ -50,6 +51,7 @@ class Adapter:
         [Mapping[str, Module], Mapping[str, Any], str | None], type[TrainingState] | None
     ] = lambda *_: None
     open_data: Callable[[Any, int | None, int, int], DataPosition | None] = lambda *_: None
+    resumed: Callable[[float], None] = lambda began_s: None
 
 
 def register(adapter: Adapter) -> None:

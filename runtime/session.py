@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import traceback
 import time
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -674,7 +675,10 @@ def checkpoint_directory(environment: RankEnvironment) -> str:
 
 
 def _note_start(environment: RankEnvironment, run: RunState) -> None:
-    """Warn of a stream that restarts reread."""
+    """Tell the adapters of a restore, and warn of a stream that restarts reread."""
+    if run.own_step and isinstance(owner := run.training.owner, Experiment):
+        for adapter in adapters():
+            adapter.resumed(owner.record.began_s)
     if environment.rank == 0 and run.data.rereads_stream:
         note(stream_notice(run.data.data))
 
@@ -704,6 +708,7 @@ def _refuse_second_session(environment: RankEnvironment, *, is_trainer: bool) ->
     earlier = _current()
     in_use = earlier is not None and not earlier.closed and earlier.stage is not Stage.FINISHED
     if in_use:
+        refuse_batch_size_search()
         raise SessionError(
             "this process already has a Session: register everything in one, as further arguments"
         )
@@ -711,10 +716,22 @@ def _refuse_second_session(environment: RankEnvironment, *, is_trainer: bool) ->
     resumes = (earlier is None or earlier.closed) and not _in_hydra_sweep()
     same_run = checkpoint_directory(environment) in _directories
     if environment.context is not None or (same_run and not resumes):
+        refuse_batch_size_search()
         raise SessionError(
             "this process already has a Session, and a second one would resume its run instead of "
             "starting a new one: start each run of a sweep with its own "
             "`ftrain launch --run-dir DIR`, or its own launch.run_dir in Session(config=)"
+        )
+
+
+def refuse_batch_size_search() -> None:
+    """Training is about to start again: raise SessionError if Accelerate's search is the cause."""
+    names = (frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe()))
+    if "find_executable_batch_size.<locals>.decorator" in names:
+        raise SessionError(
+            "Accelerate's find_executable_batch_size is not supported: it starts training again "
+            "with a smaller batch when memory runs out, but a process can start its run only "
+            "once. Remove it, and set a batch size that fits"
         )
 
 

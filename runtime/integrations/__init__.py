@@ -21,6 +21,8 @@ Shared by the trainers:
 - ``next_steps.py``: reads from a trainer's settings whether its next step evaluates or saves.
 - ``trainer_work.py``: requests the snapshots around that work.
 - ``trainer_files.py``: undoes what lost steps did to a trainer's own checkpoints.
+- ``kept_checkpoints.py``: finds the checkpoints that a restored trainer remembers.
+- ``own_loops.py``: notices a subclass that trains outside its framework's loop.
 - ``trainer_settings.py``: finds a trainer's settings, for ``runtime/extensions/experiment/``.
 - ``pauses.py``: lets a trainer that has stopped below its limit continue at the next launch.
 - ``exits.py``: recognizes a hook that ends the program with ``sys.exit(0)``.
@@ -33,6 +35,7 @@ Single trainers:
 - ``huggingface.py``, ``huggingface_state.py``: Hugging Face's ``Trainer``, and its saved state.
 - ``trl.py``: what the attributes of its subclasses don't show, mostly for TRL.
 - ``lightning.py``, ``lightning_state.py``: Lightning's ``Trainer``, and its saved state.
+- ``lightning_checkpoints.py``: the paths and scores of its checkpoint callbacks.
 - ``lightning_metrics.py``: the metrics that a Lightning epoch has accumulated.
 - ``huggingface_groups.py``, ``lightning_groups.py``: make each trainer a replica group.
 - ``torchtitan.py``: torchtitan's ``Trainer``, which drives a plain Session.

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
+
+import torch
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.adapters import Adapter, register
+from ftrain.runtime.base.patching.catalog import ACCELERATE_NAMING
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.versions import require_version
 from ftrain.runtime.state.data.parts import has_state
 from ftrain.runtime.state.data.workers import replaced
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 
 _DISTRIBUTED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP", "DEEPSPEED")
+_CLOCK_SKEW_S = 2.0
+_naming = Patches(ACCELERATE_NAMING)
 
 
 def unwrapped(optimizer: Any) -> Any:
@@ -89,9 +97,51 @@ def _batch_size(data: Any, world_size: int) -> int:
         return 1
 
 
+def continue_numbering(began_s: float) -> None:
+    """Have ``save_state`` number its folders on from those of the run that began at ``began_s``.
+
+    A new process counts from 0.  It would fail at a folder that exists, or under ``total_limit``
+    delete its newest checkpoints first.
+    """
+
+    def save_state(save: Callable[..., Any], accelerator: Any, /, *given: Any, **named: Any) -> Any:
+        project = accelerator.project_configuration
+        if project.automatic_checkpoint_naming:
+            folder = Path(accelerator.project_dir, "checkpoints")
+            number = _next_number(folder, project.iteration, began_s)
+            # The main process deletes folders as soon as it goes on, and nodes may see other ones.
+            numbers = accelerator.gather(torch.tensor([number], device=accelerator.device))
+            project.iteration = int(numbers.max())
+            _naming.close()
+        return save(accelerator, *given, **named)
+
+    _naming.close()
+    if (module := sys.modules.get("accelerate.accelerator")) is not None:
+        _naming.wrap(module.Accelerator, "save_state", save_state)
+
+
+def _next_number(folder: Path, first: int, began_s: float) -> int:
+    """The number after this run's checkpoints; ``first`` if an earlier run's are in the way."""
+    written_s = {}
+    for path in folder.glob("checkpoint_*"):
+        if (found := re.fullmatch(r"checkpoint_(\d+)", path.name)) and int(found[1]) >= first:
+            with suppress(FileNotFoundError):
+                written_s[int(found[1])] = path.stat().st_mtime
+    if not written_s or min(written_s.values()) < began_s - _CLOCK_SKEW_S:
+        return first
+    return max(written_s) + 1
+
+
 def _is_instance(value: Any, module: str, name: str) -> bool:
     kind = getattr(sys.modules.get(f"accelerate.{module}"), name, None)
     return kind is not None and issubclass(type(value), kind)  # a prepared loader fakes __class__
 
 
-register(Adapter(scaler_of=scaler_of, unwrap_optimizer=unwrapped, open_data=open_prepared))
+register(
+    Adapter(
+        scaler_of=scaler_of,
+        unwrap_optimizer=unwrapped,
+        open_data=open_prepared,
+        resumed=continue_numbering,
+    )
+)

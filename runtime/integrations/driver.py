@@ -36,10 +36,17 @@ from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.integrations import trainer_settings, trainer_work
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
+from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
 from ftrain.runtime.integrations.trainer_work import NextStep
-from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
+from ftrain.runtime.session import (
+    Session,
+    checkpoint_directory,
+    driven,
+    environment_with,
+    refuse_batch_size_search,
+)
 from ftrain.runtime.state.data.dataset_summary import summarize
 from ftrain.runtime.state.data.dataset_watch import difference
 from ftrain.runtime.state.data.wrapped import WrappedPosition
@@ -75,6 +82,14 @@ class PausableState(Protocol):
 
     def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
         """``saved`` with the entries from ``before`` a pause, but for what tracks files."""
+
+
+@runtime_checkable
+class StateWithFiles(Protocol):
+    """What a :class:`FrameworkState` adds if it holds paths of the trainer's checkpoints."""
+
+    def find_checkpoints(self, finder: CheckpointFinder | None) -> list[str]:
+        """Update the paths, and return warnings.  None: another replica group has the files."""
 
 
 class RolledBack(BaseException):
@@ -182,6 +197,7 @@ class StepDriver:
     def require_unused(self, call: str) -> None:
         """Raise SessionError if this trainer has trained already."""
         if self._lifecycle is not None:
+            refuse_batch_size_search()
             raise SessionError(
                 f"trainer.{call}() was called a second time, and would resume the first call's "
                 "run: create a new trainer for each phase"
@@ -267,6 +283,7 @@ class StepDriver:
         assert saved is not None
         self._rewind = Rewind(run)
         self._load(last=False)
+        self.files.saved_place = saved.get("place")
         if not self._experiment.only_restores:
             self.files.rewind(self.lifecycle, saved.get("files", 0), self._experiment.record.number)
         if (ended := saved["ended"]) and not run.finished and self._continues(saved):
@@ -329,6 +346,7 @@ class StepDriver:
             "framework": self._state.save(),
             "attributes": self._attribute_state(),
             "files": self.files.count,
+            "place": self.files.place(),
             "data": self.position and self.position.state(),
             "dataset": self._dataset,
             "offset": self.position and self.position.offset,
@@ -403,6 +421,7 @@ class StepDriver:
                 "state, and has run again after the restore, so the resumed run may differ"
             )
         self._load(last=True)
+        self._find_checkpoints()
         assert self.saved is not None
         change = difference(self.saved.get("dataset", {}), self._dataset)
         if complete:
@@ -426,6 +445,13 @@ class StepDriver:
             before_first_step()
             self.saved = None
         self.lifecycle.start()
+
+    def _find_checkpoints(self) -> None:
+        state: object = self._state
+        if isinstance(state, StateWithFiles) and not self.lifecycle.rollback.replacement.alone:
+            has_files = self.group is None or self.group.writes
+            for warning in state.find_checkpoints(self.files.finder() if has_files else None):
+                self.lifecycle.warn(warning)
 
     def _load(self, *, last: bool) -> None:
         assert self.saved is not None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -33,6 +32,7 @@ from ftrain.runtime.integrations.huggingface_state import (
     stateless_callbacks,
 )
 from ftrain.runtime.integrations.interface import Attachment
+from ftrain.runtime.integrations.own_loops import OwnLoopWatch
 from ftrain.runtime.integrations.trl import subclass_of
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.modules import has_extra_state
@@ -48,6 +48,7 @@ _EPOCH_ARGUMENTS = (
     "epochs_trained",
     "steps_trained_in_current_epoch",
 )
+_WAY_TO_LOOP = ("train", "_inner_training_loop", "_run_epoch")
 _FROM_FTRAIN = "ftrain"  # in place of a checkpoint's path, which Trainer needs to skip batches
 _BEFORE_UPDATE = ("on_step_begin", "on_substep_end", "on_pre_optimizer_step")
 
@@ -69,6 +70,7 @@ class HuggingFaceAdapter:
         self._patches = Patches()
         self._no_update = Patches()  # at the end of a skipped step
         self._grad_norm: Any = None  # of the newest trained step, with diloco.own_pace
+        self._own_loop = OwnLoopWatch("transformers", [(trainer, _WAY_TO_LOOP)])
         _require_supported(trainer, self._module.Trainer)
 
     def __call__(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:
@@ -82,6 +84,16 @@ class HuggingFaceAdapter:
                 "`ftrain launch --run-dir DIR`"
             )
         self._describe(driver.call)
+        self._own_loop.watch()
+        try:
+            result = self._train(train, *arguments, **named)
+        finally:
+            self._own_loop.close()
+        self._own_loop.returned()
+        return result
+
+    def _train(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:
+        trainer, driver = self._trainer, self._driver
         with self._patches as patches:
             patches.callback(driver.close)
             patches.callback(self._no_update.close)
@@ -159,6 +171,8 @@ class HuggingFaceAdapter:
 
     def _on_train_begin(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         trainer, driver = self._trainer, self._driver
+        if not hasattr(trainer, "_tr_loss"):  # which the inherited loop has just set
+            raise self._own_loop.refusal()
         driver.limits = [state.max_steps]
         driver.next_step = self._next_step
         driver.ends_in_steps = may_exit(trainer.callback_handler.callbacks, _BEFORE_UPDATE)
@@ -179,6 +193,7 @@ class HuggingFaceAdapter:
         if driver.group is None and _completes_steps(trainer):
             driver.completes_steps = True
             self._patches.wrap(trainer.callback_handler, "on_substep_end", self._on_substep_end)
+        self._progress.earlier_output = driver.earlier_output
         if (driver.saved is not None or driver.discarding) and args.eval_on_start:
             args.eval_on_start = False
             self._patches.callback(setattr, args, "eval_on_start", True)
@@ -209,6 +224,7 @@ class HuggingFaceAdapter:
         return self._trainer.control if self._driver.discarding else call(*arguments, **named)
 
     def _run_epoch(self, run_epoch: _Call, **given: Any) -> None:
+        self._own_loop.entered()
         self._run_recoverable(run_epoch, **given)
         # After a resize, max_steps may need more epochs than Trainer has counted on.
         is_last = given["epoch"] + 1 == self._own_epochs
@@ -474,11 +490,7 @@ class HuggingFaceAdapter:
         self._driver.finish(epoch_done=self._epoch_done(), below_limit=below_limit)
         self._patches.close()  # callbacks may save the arguments
         self._progress.correct_total_loss()
-        if state.best_model_checkpoint and (folder := self._driver.earlier_output):
-            # It may have been moved, or be relative to another working directory.
-            best = os.path.join(folder, os.path.basename(state.best_model_checkpoint))
-            if os.path.isdir(best) and best != os.path.abspath(state.best_model_checkpoint):
-                state.best_model_checkpoint = best
+        self._own_loop.watch()
         return finalize(trial, samples, self._progress.start_time(start))
 
 

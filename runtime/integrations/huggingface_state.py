@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+import torch
+
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
+from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
 from ftrain.runtime.state.data.parts import has_state
 
 # The other fields of TrainerState follow from the arguments and the rank.
@@ -42,6 +46,8 @@ class TrainerProgress:
         self.random_from: str | None = None  # that checkpoint, until its RNG state is loaded
         self.steps_left_out = 0
         self.constant_batch = False  # the accumulation follows the world size
+        self.earlier_output = ""  # where a trainer that had finished has left its checkpoints
+        self._saved_output: str | None = None
         self._log = _EncodedLog()
         self._earlier_s = 0.0  # that earlier processes trained for
         self._start_time: float | None = None
@@ -64,6 +70,7 @@ class TrainerProgress:
             "log": self._log.encode(trainer.state.log_history),
             "callbacks": {name: _state_of(one) for name, one in _stateful_callbacks(trainer)},
             "position": [self.epoch, self.skipped, self.random_from],
+            "output_dir": str(trainer.args.output_dir),
             "steps_left_out": self.steps_left_out,
             "accumulation": trainer.args.gradient_accumulation_steps,
             "global_batch": global_batch(trainer.args),
@@ -87,7 +94,42 @@ class TrainerProgress:
             self.skipped //= saved["accumulation"]
             self.skipped *= trainer.args.gradient_accumulation_steps
         self.steps_left_out = saved.get("steps_left_out", 0)
+        self._saved_output = saved.get("output_dir")
         self._earlier_s, self._evaluation_workers = saved["seconds"], saved["evaluation_workers"]
+
+    def find_checkpoints(self, finder: CheckpointFinder | None) -> list[str]:
+        """Point the state to where its best checkpoint is, and return warnings.  A collective.
+
+        A missing one is forgotten, as in Trainer's own resume.  Its score stays, because early
+        stopping goes by that.  So does its step, by which each save looks for it again.
+        """
+        trainer = self._trainer
+        args, state = trainer.args, trainer.state
+        best = state.best_model_checkpoint
+        if finder is None or args.metric_for_best_model is None:
+            return []
+        trainer.accelerator.wait_for_everyone()  # rank 0 has brought back what lost steps deleted
+        found = best and self._find(finder, best)
+        # On disks of their own, other nodes hold only random state, unless the model is sharded.
+        needs_it = args.should_save or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
+        misses = torch.tensor(int(bool(best and needs_it and not found)), device=args.device)
+        if not trainer.accelerator.reduce(misses, "sum").item():
+            state.best_model_checkpoint = found or best
+            return []
+        state.best_model_checkpoint = None
+        text = f"warning: the best checkpoint {best} is missing, and ftrain's checkpoints don't "
+        text += "contain it. "
+        if args.load_best_model_at_end:
+            text += "Training ends with the last model, unless a later one has a better "
+            text += f"{args.metric_for_best_model} than {state.best_metric:g}. "
+        return [f"{text}Keep the trainer's folder on a shared disk"]
+
+    def _find(self, finder: CheckpointFinder, best: str) -> str:
+        now = str(self._trainer.args.output_dir)
+        found = finder.find(best, self._saved_output or os.path.dirname(best), now)
+        if not found and (folder := self.earlier_output):
+            return finder.find(os.path.join(folder, os.path.basename(best)), folder, now)
+        return found
 
     def objects(self) -> list[Any]:
         """The objects whose attributes the script's hooks may use."""

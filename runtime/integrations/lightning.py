@@ -30,6 +30,7 @@ from ftrain.runtime.integrations.exits import may_exit, on_clean_exit
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
 from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
+from ftrain.runtime.integrations.own_loops import OwnLoopWatch
 from ftrain.runtime.state.data.dataset_summary import datasets_of
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 
@@ -72,6 +73,7 @@ class LightningAdapter:
         self._trainer, self._driver, self._package = trainer, attachment.driver, package
         self._progress = FitProgress(trainer, package)
         self._patches = Patches()
+        self._own_loop = OwnLoopWatch(package, ())
         self._stepped_before = 0  # Lightning's count of updates, before the newest batch
         self._epoch_ended = False  # after its last batch, and until the next epoch's first
         self._weights_swapped = False  # perhaps, by a validation that an exit has cut short
@@ -83,7 +85,15 @@ class LightningAdapter:
         loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         driver.require_unused("fit")
         driver.call.limits = [limit_of(trainer.max_epochs), limit_of(trainer.max_steps)]
+        routes = (
+            (trainer, ("fit", "_fit_impl", "_run", "_run_stage", "fit_loop")),
+            (loop, ("run", "advance", "epoch_loop")),
+            (epoch_loop, ("run", "advance")),
+        )
+        self._own_loop = OwnLoopWatch(self._package, routes)
         with self._patches as patches:
+            patches.callback(self._own_loop.close)
+            self._own_loop.watch()
             patches.wrap(trainer, "_run", self._run_trainer)
             fit_module = sys.modules[f"{self._package}.loops.fit_loop"]
             patches.wrap(fit_module, "_select_data_fetcher", self._select_data_fetcher)
@@ -103,7 +113,9 @@ class LightningAdapter:
             patches.wrap(epoch_loop.val_loop, "run", self._validate)
             if driver.group is not None:
                 join_trainer(trainer, driver.group, patches, fit_module)
-            return fit(*arguments, **named)
+            result = fit(*arguments, **named)
+        self._own_loop.returned()
+        return result
 
     def _run_trainer(self, run: _Call, model: Any, ckpt_path: Any = None, **named: Any) -> Any:
         if self._driver.group is not None and ckpt_path not in ("last", "hpc"):  # these may be none
@@ -162,6 +174,7 @@ class LightningAdapter:
             total_steps = prepare_fit(trainer, driver.group, self._patches)
         else:
             driver.files.follow_lightning(callbacks_of(trainer, "ModelCheckpoint"), self._patches)
+        self._progress.checkpoints.protect_other_folders(self._patches)
         if total_steps is None and 0 < trainer.num_training_batches < math.inf:
             updates = trainer.num_training_batches / trainer.accumulate_grad_batches
             driver.call.epoch_steps = math.ceil(updates)
@@ -233,7 +246,10 @@ class LightningAdapter:
         else:
             out_of_epochs = epoch_done and 0 <= trainer.max_epochs <= trainer.current_epoch
             below_limit = self._stops_early() and not out_of_epochs
+        self._own_loop.entered()  # also if no batch was left
         self._driver.finish(epoch_done=epoch_done, below_limit=below_limit)
+        self._progress.checkpoints.replace_lost_best()
+        self._own_loop.watch()
         on_run_end()
 
     def _stops_early(self) -> bool:
@@ -353,6 +369,7 @@ class LightningAdapter:
 
     def _next_batch(self, fetcher: Any) -> Any:
         driver = self._driver
+        self._own_loop.entered()
         if driver.saved is not None:
             self._resume()
         self._progress.epoch = self._trainer.current_epoch
@@ -436,5 +453,5 @@ def _require_supported(trainer: Any, package: str) -> None:
         if callbacks_of(trainer, refused):
             raise SessionError(
                 f"Lightning's {refused} is not supported by ftrain.attach(): remove the callback, "
-                "or run it with another Trainer"
+                "or run it with a Trainer that is not attached"
             )

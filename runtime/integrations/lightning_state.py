@@ -8,17 +8,10 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
+from ftrain.runtime.integrations.lightning_checkpoints import CheckpointCallbacks
 from ftrain.runtime.integrations.lightning_metrics import LoggedMetrics
 from ftrain.runtime.state.fsdp1 import local_state_dict
-
-# ModelCheckpoint's attributes.  Its default folder is numbered anew by each process.
-_CHECKPOINT_FIELDS = (
-    "dirpath",
-    "current_score",
-    "_last_global_step_saved",
-    "_last_checkpoint_saved",
-    "_defer_save_until_validation",
-)
 
 
 class FitProgress:
@@ -32,8 +25,7 @@ class FitProgress:
         self.constant_batch = False  # the accumulation follows the world size
         self._metrics = LoggedMetrics(trainer, package)
         self._loaded: dict[str, Any] = {}
-        # Lightning fills in the others' folders when fit() begins.
-        self._own_folders = [c for c in trainer.checkpoint_callbacks if getattr(c, "dirpath", None)]
+        self.checkpoints = CheckpointCallbacks(trainer)
 
     def save(self) -> dict[str, Any]:
         """The state at a step boundary."""
@@ -50,10 +42,8 @@ class FitProgress:
             "fetched": fetcher.fetched if fetcher is not None else 0,
             "should_stop": trainer.should_stop,
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks},
-            "checkpoints": {
-                one.state_key: {k: v for k, v in vars(one).items() if k in _CHECKPOINT_FIELDS}
-                for one in trainer.checkpoint_callbacks
-            },
+            "checkpoints": self.checkpoints.save(),
+            "lost_best": self.checkpoints.lost_best,
             "datamodule": datamodule.state_dict() if datamodule is not None else None,
             "hooks": self._from_hooks(),
             "metrics": self._metrics.save(),
@@ -72,16 +62,20 @@ class FitProgress:
             total = trainer.fit_loop.epoch_loop.batch_progress.total  # validation goes by it
             for name, batches in list(_numbers(total)):
                 setattr(total, name, batches * trainer.accumulate_grad_batches // before)
-        for callback in trainer.checkpoint_callbacks:
-            own = {"dirpath": callback.dirpath} if callback in self._own_folders else {}
-            vars(callback).update(saved["checkpoints"].get(callback.state_key, {}) | own)
+        self.checkpoints.load(saved["checkpoints"], saved["callbacks"])
+        self.checkpoints.lost_best = saved.get("lost_best", [])
         for callback in trainer.callbacks:
-            if state := saved["callbacks"].get(callback.state_key):
+            state = saved["callbacks"].get(callback.state_key)
+            if state and callback not in trainer.checkpoint_callbacks:
                 callback.load_state_dict(state)
         if saved["datamodule"] and trainer.datamodule is not None:
             trainer.datamodule.load_state_dict(saved["datamodule"])
         self._to_hooks(saved["hooks"])
         self._metrics.load(saved["metrics"])
+
+    def find_checkpoints(self, finder: CheckpointFinder | None) -> list[str]:
+        """See :meth:`CheckpointCallbacks.find`."""
+        return self.checkpoints.find(finder)
 
     def objects(self) -> list[Any]:
         """The objects whose attributes the script's hooks may use."""

@@ -37,6 +37,7 @@ from ftrain.runtime.base.patching.catalog import DISK_SPACE, TRAINER_FILES
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import contained, guarded, is_on
 from ftrain.runtime.extensions.own_checkpoints.disk_space import retry_saves, room_maker
+from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder, has_other_links
 from ftrain.runtime.session import checkpoint_directory
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.lifecycle import StepLifecycle
@@ -260,9 +261,33 @@ class TrainerFiles:
     def __init__(self, environment: RankEnvironment) -> None:
         self.count = 0  # of changes; part of the saved state
         self._environment, self._directory = environment, checkpoint_directory(environment)
+        self.saved_place: dict[str, Any] | None = None  # the restored state's place()
+        self._working_directory = os.getcwd()
         self._folders: Callable[[], list[str]] | None = None
         self._open: tuple[Journal, StepLifecycle] | None = None  # on rank 0
         self._saved_bytes = 0  # the size of the trainer's previous checkpoint
+
+    def place(self) -> dict[str, Any]:
+        """Where this process keeps the run and the trainer's files; part of the saved state."""
+        return {
+            "run": os.path.abspath(self._directory),
+            "directory": self._working_directory,
+            "folders": list(map(_absolute, self._folders())) if self._folders else [],
+        }
+
+    def finder(self) -> CheckpointFinder:
+        """Finds the checkpoints that the restored state names."""
+        now = self.place()
+        saved = self.saved_place or now
+        is_followed = self._folders is not None and is_on(TRAINER_FILES)
+        may_link = is_followed and self._environment.local_rank == 0
+        return CheckpointFinder(saved["directory"], saved["run"] != now["run"], may_link)
+
+    def _own_folders(self) -> list[str]:
+        """The trainer's folders, and the restored state's unless the run may be a copy."""
+        now = self.place()
+        saved = self.saved_place or now
+        return [*now["folders"], *(saved["folders"] if saved["run"] == now["run"] else ())]
 
     def follow_lightning(self, callbacks: list[Any], outer: Patches) -> None:
         """Record what these ``ModelCheckpoint`` objects do until ``outer`` is closed."""
@@ -271,7 +296,10 @@ class TrainerFiles:
             path = str([*given, *named.values()][_PATH_POSITIONS[method]])
             saves = method == "_save_checkpoint"
             is_best = callback.monitor is not None and path in callback.best_k_models
+            is_shared = saves and self._open is not None and has_other_links(path)
             with self._changing([path], path if saves else "", copy=is_best):
+                if is_shared:  # with an earlier folder, and Lightning may write in place
+                    _remove(path)
                 return call(*given, **named)
 
         self._folders = lambda: [str(one.dirpath) for one in callbacks]
@@ -296,7 +324,7 @@ class TrainerFiles:
             with self._changing(sorted(paths - new), str(target), new=new):
                 return call(*arguments, **named)
 
-        self._folders = lambda: [trainer.args.output_dir]
+        self._folders = lambda: [str(trainer.args.output_dir)]
         outer.enter_context(retry_saves(self._environment))
         outer.enter_context(Patches(TRAINER_FILES)).wrap(trainer, "_save_checkpoint", save)
 
@@ -316,13 +344,13 @@ class TrainerFiles:
             journal = Journal(folder, launch_of(environment), partial(room_maker, environment))
             self._open = journal, lifecycle
             if is_later_launch(environment, journal.written_by):
-                journal.disown_outside(self._folders())
+                journal.disown_outside(self._own_folders())
             # A run that doesn't start at step 0 has loaded one of the trainer's checkpoints.
             if count is None and (
                 lifecycle.run.own_step or is_later_launch(environment, journal.written_by)
             ):
                 journal.clear(0)
-            elif missing := journal.undo(self.count, self._folders()):
+            elif missing := journal.undo(self.count, self._own_folders()):
                 lifecycle.warn(
                     f"the trainer deleted or replaced {', '.join(missing)} after step "
                     f"{lifecycle.run.own_step}, and there is no copy. If the repeated steps have "

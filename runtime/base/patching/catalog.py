@@ -365,6 +365,10 @@ ATTACH = Feature(
     "also each adapter's training function, each trainer class's training method and "
     "`__init_subclass__`, and `__build_class__` if the program defines that class",
 )
+ACCELERATE_NAMING = Feature(
+    "Accelerate's checkpoint numbers",
+    changes="After a restore: `Accelerator.save_state`, to continue `automatic_checkpoint_naming`",
+)
 PRELOADING = Feature(
     "preloading imports",
     changes="In the fork server only, during an import: `os.environ`, `random`, `tempfile` and "
