@@ -89,7 +89,10 @@ class StateWithFiles(Protocol):
     """What a :class:`FrameworkState` adds if it holds paths of the trainer's checkpoints."""
 
     def find_checkpoints(self, finder: CheckpointFinder | None) -> list[str]:
-        """Update the paths, and return warnings.  None: another replica group has the files."""
+        """Look for the files, and return warnings.  None: another replica group has them."""
+
+    def use_found_checkpoints(self) -> None:
+        """Change the paths to where the files were found."""
 
 
 class RolledBack(BaseException):
@@ -131,6 +134,7 @@ class StepDriver:
         self._first_step = 0  # of this process
         self._lifecycle: StepLifecycle | None = None
         self._state: FrameworkState | None = None
+        self._with_files: StateWithFiles | None = None  # until its paths are updated
         self._rewind: Rewind | None = None
         self._stateless: set[int] = set()
         self._ended: dict[str, Any] | None = None
@@ -449,9 +453,16 @@ class StepDriver:
     def _find_checkpoints(self) -> None:
         state: object = self._state
         if isinstance(state, StateWithFiles) and not self.lifecycle.rollback.replacement.alone:
+            self._with_files = state
             has_files = self.group is None or self.group.writes
             for warning in state.find_checkpoints(self.files.finder() if has_files else None):
                 self.lifecycle.warn(warning)
+
+    def _use_found_checkpoints(self) -> None:
+        """Only after the restart check has compared the restored paths, before the first batch."""
+        state, self._with_files = self._with_files, None
+        if state is not None:
+            state.use_found_checkpoints()
 
     def _load(self, *, last: bool) -> None:
         assert self.saved is not None
@@ -562,7 +573,10 @@ class StepDriver:
             raise StopIteration
         if lifecycle.run.finished:  # a callback has raised the trainer's limit
             lifecycle.run.total_steps = None
-        if not lifecycle.begin_step(self._draw):
+        has_begun = lifecycle.begin_step(self._draw)
+        if self._with_files is not None:
+            self._use_found_checkpoints()
+        if not has_begun:
             raise StopIteration
         return lifecycle.batch
 
@@ -665,6 +679,7 @@ class StepDriver:
     def finish(self, *, epoch_done: bool, below_limit: bool = False) -> None:
         """Training has ended: save the last step, before the framework changes the weights."""
         lifecycle = self.lifecycle
+        self._use_found_checkpoints()
         if self.group is not None:
             paused = below_limit and self._fleet_pauses
         elif self._before_pause is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -48,6 +49,7 @@ class TrainerProgress:
         self.constant_batch = False  # the accumulation follows the world size
         self.earlier_output = ""  # where a trainer that had finished has left its checkpoints
         self._saved_output: str | None = None
+        self._best: str | None = None  # where the best checkpoint is after a restore
         self._log = _EncodedLog()
         self._earlier_s = 0.0  # that earlier processes trained for
         self._start_time: float | None = None
@@ -98,31 +100,46 @@ class TrainerProgress:
         self._earlier_s, self._evaluation_workers = saved["seconds"], saved["evaluation_workers"]
 
     def find_checkpoints(self, finder: CheckpointFinder | None) -> list[str]:
-        """Point the state to where its best checkpoint is, and return warnings.  A collective.
+        """Look for the best checkpoint, and return warnings.  A collective.
 
         A missing one is forgotten, as in Trainer's own resume.  Its score stays, because early
         stopping goes by that.  So does its step, by which each save looks for it again.
         """
         trainer = self._trainer
         args, state = trainer.args, trainer.state
-        best = state.best_model_checkpoint
-        if finder is None or args.metric_for_best_model is None:
+        self._best = best = state.best_model_checkpoint
+        if finder is None:
             return []
-        trainer.accelerator.wait_for_everyone()  # rank 0 has brought back what lost steps deleted
+        if selects := args.metric_for_best_model is not None:
+            trainer.accelerator.wait_for_everyone()  # until rank 0 has undone the lost steps
+        if self._saved_output is not None and args.should_save:
+            finder.link_all(self._saved_output, str(args.output_dir), self._is_checkpoint)
+        if not selects:
+            return []
         found = best and self._find(finder, best)
         # On disks of their own, other nodes hold only random state, unless the model is sharded.
         needs_it = args.should_save or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
         misses = torch.tensor(int(bool(best and needs_it and not found)), device=args.device)
         if not trainer.accelerator.reduce(misses, "sum").item():
-            state.best_model_checkpoint = found or best
+            self._best = found or best
             return []
-        state.best_model_checkpoint = None
+        self._best = None
         text = f"warning: the best checkpoint {best} is missing, and ftrain's checkpoints don't "
         text += "contain it. "
         if args.load_best_model_at_end:
             text += "Training ends with the last model, unless a later one has a better "
             text += f"{args.metric_for_best_model} than {state.best_metric:g}. "
         return [f"{text}Keep the trainer's folder on a shared disk"]
+
+    def use_found_checkpoints(self) -> None:
+        """Point the state to what :meth:`find_checkpoints` has found."""
+        self._trainer.state.best_model_checkpoint = self._best
+
+    def _is_checkpoint(self, name: str) -> bool:
+        """Whether it is of a step that is done, or ms-swift's link to the newest."""
+        if found := re.fullmatch(r"checkpoint-(\d+)", name):
+            return bool(int(found[1]) <= self._trainer.state.global_step)
+        return name == "last-checkpoint"
 
     def _find(self, finder: CheckpointFinder, best: str) -> str:
         now = str(self._trainer.args.output_dir)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -45,6 +46,13 @@ class CheckpointFinder:
         # A file of that name may be another run's, unless it has come with the run directory.
         is_own = _exists(target) and (self.run_moved or _inodes(source) & _inodes(target))
         return target if is_own or os.path.abspath(target) == source else source
+
+    def link_all(self, before: str, now: str, wanted: Callable[[str], bool]) -> None:
+        """Give the folder ``now`` the entries of ``before`` whose names are ``wanted``."""
+        if self.may_link and self._as_saved(before) != os.path.abspath(now):
+            with suppress(OSError):  # find() tells of those that matter
+                for name in filter(wanted, os.listdir(self._as_saved(before))):
+                    self.find(os.path.join(before, name), before, now)
 
     def _as_saved(self, path: str) -> str:
         return path if "://" in path else os.path.normpath(os.path.join(self.directory, path))

@@ -95,6 +95,8 @@ class LightningAdapter:
             patches.callback(self._own_loop.close)
             self._own_loop.watch()
             patches.wrap(trainer, "_run", self._run_trainer)
+            connector = trainer._callback_connector
+            patches.wrap(connector, "_attach_model_callbacks", self._attach_model_callbacks)
             fit_module = sys.modules[f"{self._package}.loops.fit_loop"]
             patches.wrap(fit_module, "_select_data_fetcher", self._select_data_fetcher)
             if driver.accumulation:
@@ -125,9 +127,14 @@ class LightningAdapter:
         # The checkpoint that the run began with may be deleted by now.
         return run(model, ckpt_path=None if self._driver.will_resume() else ckpt_path, **named)
 
+    def _attach_model_callbacks(self, attach: _Call) -> None:
+        """Check all callbacks now: ``Tuner``'s finders hide theirs before they run the loop."""
+        attach()
+        _require_supported(self._trainer, self._package)
+
     def _run(self, run: _Call) -> None:
         trainer, driver = self._trainer, self._driver
-        _require_supported(trainer, self._package)  # with the model's callbacks
+        _require_supported(trainer, self._package)  # a hook may have added a callback
         try:
             self._open()
             with on_clean_exit(self._exit):

@@ -31,6 +31,7 @@ class CheckpointCallbacks:
         self._trainer = trainer
         self.lost_best: list[str] = []  # the state keys of those whose best file was missing
         self._saved_folders: dict[str, str] = {}
+        self._found: dict[str, dict[str, str]] = {}  # by state key and path; "": it is missing
         # Lightning fills in the others' folders when fit() begins.
         self._own_folders = [c for c in trainer.checkpoint_callbacks if getattr(c, "dirpath", None)]
 
@@ -85,7 +86,7 @@ class CheckpointCallbacks:
             patches.wrap(callback, "_remove_checkpoint", partial(remove, callback))
 
     def find(self, finder: CheckpointFinder | None) -> list[str]:
-        """Point the callbacks to where their files are, and return warnings.  A collective.
+        """Look for the callbacks' files, and return warnings.  A collective.
 
         ``finder``: None if another replica group writes the files.
         """
@@ -94,15 +95,19 @@ class CheckpointCallbacks:
             places = {}
             if finder is not None and self._trainer.is_global_zero:
                 places = self._places(callback, finder)
-            places = self._trainer.strategy.broadcast(places)
-            best = callback.best_model_path
+            self._found[callback.state_key] = places = self._trainer.strategy.broadcast(places)
             missing = [path for path in callback.best_k_models if places.get(path) == ""]
-            _move(callback, places)
-            if best and not callback.best_model_path:
-                self.lost_best = sorted({*self.lost_best, callback.state_key})
             if missing and callback.monitor is not None:
-                warnings.append(_warning(callback, missing, best))
+                warnings.append(_warning(callback, missing))
         return warnings
+
+    def use_found(self) -> None:
+        """Point the callbacks to what :meth:`find` has found."""
+        for callback in self._with_paths():
+            had_best = callback.best_model_path
+            _move(callback, self._found.pop(callback.state_key, {}))
+            if had_best and not callback.best_model_path:
+                self.lost_best = sorted({*self.lost_best, callback.state_key})
 
     def _places(self, callback: Any, finder: CheckpointFinder) -> dict[str, str]:
         now = str(callback.dirpath)
@@ -154,10 +159,11 @@ def _move(callback: Any, places: dict[str, str]) -> None:
     callback.kth_value = scores.get(callback.kth_best_model_path, worst)
 
 
-def _warning(callback: Any, missing: list[str], best: str) -> str:
+def _warning(callback: Any, missing: list[str]) -> str:
+    best = callback.best_model_path
     if best not in missing:
         more = f" and {len(missing) - 1} more" * (len(missing) > 1)
-        return f"ModelCheckpoint's {missing[0]}{more} can't be found, and no longer count"
+        return f"ModelCheckpoint's top k no longer has {missing[0]}{more}, which can't be found"
     return (
         f"warning: the best checkpoint {best} is missing, and ftrain's checkpoints don't contain "
         f'it. ckpt_path="best" will be the one with the best {callback.monitor} among those that '

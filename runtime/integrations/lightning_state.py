@@ -77,6 +77,10 @@ class FitProgress:
         """See :meth:`CheckpointCallbacks.find`."""
         return self.checkpoints.find(finder)
 
+    def use_found_checkpoints(self) -> None:
+        """See :meth:`CheckpointCallbacks.use_found`."""
+        self.checkpoints.use_found()
+
     def objects(self) -> list[Any]:
         """The objects whose attributes the script's hooks may use."""
         trainer = self._trainer

@@ -16,4 +16,5 @@ def test_the_files_are_those_of_an_undisturbed_run(tmp_path, warm_imports, train
         shown = job.communicate()[0]
     assert job.returncode == 0, shown
     assert "there is no copy" not in shown
+    assert "is missing" not in shown
     assert "turned off" not in shown

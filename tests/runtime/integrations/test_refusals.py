@@ -1,5 +1,6 @@
 """What ``ftrain.attach`` refuses before any training, and what it does without a launcher."""
 
+import re
 import shutil
 import sys
 import tomllib
@@ -41,9 +42,12 @@ class Net(pl.LightningModule):
     def configure_optimizers(self):
         return torch.optim.Adam(self.parameters())
 
-def lightning(**more):
+def out_of_memory(*_):
+    raise torch.OutOfMemoryError("CUDA out of memory.")
+
+def lightning(kind=pl.Trainer, **more):
     quiet = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False)
-    return pl.Trainer(accelerator="cpu", max_epochs=40, **quiet, **more)
+    return kind(accelerator="cpu", max_epochs=40, **quiet, **more)
 
 def huggingface(kind=transformers.Trainer, **more):
     arguments = transformers.TrainingArguments("out", use_cpu=True, max_steps=2, **more)
@@ -96,7 +100,103 @@ else:
 
     with refused("bypassed"):
         ftrain.attach(huggingface(OwnLoop)).train()
-    trainer = ftrain.attach(huggingface(), config={"launch": {"run_dir": "other"}})
+
+    def in_run(name, trainer):
+        return ftrain.attach(trainer, config={"launch": {"run_dir": name}})
+
+    def update(model):
+        model.train()
+        model(torch.ones(4))["loss"].backward()
+        torch.optim.SGD(model.parameters(), 0.1).step()
+
+    class Silent(transformers.Trainer):
+        def __init__(self, *arguments, **named):
+            super().__init__(*arguments, **named)
+
+        def train(self):
+            self.model.train()
+            update(self.model)
+
+    class LikePPO(Silent):
+        def train(self):
+            self.callback_handler.on_train_begin(self.args, self.state, self.control)
+
+    class Inner(transformers.Trainer):
+        def _inner_training_loop(self, **_):
+            update(self.model)
+
+    for kind in (Silent, LikePPO, Inner):
+        with refused(f"{kind.__name__}.[a-z_]+.. has a training loop of its own"):
+            in_run("own", huggingface(kind)).train()
+
+    class Before(transformers.Trainer):
+        def train(self):
+            update(self.model)
+            return self.inherited()
+
+        @torch.enable_grad()
+        def inherited(self):
+            return super().train()
+
+    class ByName(transformers.Trainer):
+        def train(self):
+            update(self.model)
+            return transformers.Trainer.train(self)
+
+    class Twice(transformers.Trainer):
+        def train(self):
+            super().train()
+            return super().train()
+
+    class Ordinary(transformers.Trainer):
+        def train(self, *arguments, **named):
+            return super().train(*arguments, **named)
+
+    class Nothing(transformers.Trainer):
+        def train(self):
+            pass
+
+    for kind in (Before, ByName, Twice, Ordinary):
+        assert in_run(kind.__name__, huggingface(kind)).train().global_step == 2
+    in_run("nothing", huggingface(Nothing)).train()
+    update(Net())  # no hook is left
+
+    class OwnFit(pl.Trainer):
+        def fit(self, model, loader):
+            update(model)
+
+    class OrdinaryFit(pl.Trainer):
+        def fit(self, model, loader):
+            super().fit(model, loader)
+
+    class OwnEpoch(pl.loops._TrainingEpochLoop):
+        def run(self, fetcher):
+            update(self.trainer.lightning_module)
+
+    with refused("OwnFit.fit.. has a training loop of its own"):
+        in_run("own", lightning(OwnFit)).fit(Net(), None)
+    trainer = lightning()
+    trainer.fit_loop.epoch_loop = OwnEpoch(trainer)
+    with refused("OwnEpoch.run.. has a training loop of its own"):
+        fit(in_run("own epoch", trainer))
+    fit(in_run("fit", lightning(OrdinaryFit)))
+    tuner, model = pl.tuner.Tuner(in_run("tuned", lightning())), Net()
+    model.lr = 0.1
+    with refused("LearningRateFinder is not supported"):
+        tuner.lr_find(model, torch.utils.data.DataLoader(torch.ones(8, 4), 2))
+
+    from accelerate.utils import find_executable_batch_size
+
+    @find_executable_batch_size(starting_batch_size=8)
+    def search(size, trainer):
+        trainer.train()
+
+    trainer = in_run("search", huggingface())
+    trainer.model.register_forward_hook(out_of_memory)
+    with refused("find_executable_batch_size is not supported"):
+        search(trainer)
+
+    trainer = in_run("other", huggingface())
     with refused("called twice"):
         ftrain.attach(trainer)
     with refused("hyperparameter_search"):
@@ -121,6 +221,9 @@ def test_with_the_real_frameworks_under_plain_python(tmp_path, warm_imports):
         shutil.copytree(tmp_path, tmp_path / "copy")
         resumed, changed = python(tmp_path, "resume"), python(tmp_path / "copy", "other data")
     assert refusals.returncode == 0, refusals.stderr
+    outside = re.findall(r"(\w+)\.\w+\(\) makes optimizer steps outside", refusals.stderr)
+    assert outside == ["Before", "ByName", "Twice"]
+    assert re.findall(r"(\w+)\.\w+\(\) has returned without", refusals.stderr) == ["Nothing"]
     assert (stopped.returncode, "WEIGHTS" in stopped.stdout) == (75, False), stopped.stderr
     assert "resumes at step" in resumed.stderr
     assert "the dataset" not in resumed.stderr
