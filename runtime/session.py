@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import traceback
 import time
+import traceback
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from types import CodeType

@@ -436,7 +436,8 @@ TRAINER_FILES = _optional(
     "trainer_files",
     "a restart may leave the trainer's own checkpoints duplicated, outdated or missing",
     "Trainer's `_save_checkpoint`, and `_save_checkpoint`, `_link_checkpoint` and "
-    "`_remove_checkpoint` of Lightning's `ModelCheckpoint`, to undo them in a restore",
+    "`_remove_checkpoint` of Lightning's `ModelCheckpoint`, to undo them in a restore. Links "
+    "the trainer's checkpoints into a new output folder",
 )
 DISK_SPACE = _optional(
     "disk_space",
