@@ -365,6 +365,10 @@ ATTACH = Feature(
     "also each adapter's training function, each trainer class's training method and "
     "`__init_subclass__`, and `__build_class__` if the program defines that class",
 )
+ACCELERATE_NAMING = Feature(
+    "Accelerate's checkpoint numbers",
+    changes="After a restore: `Accelerator.save_state`, to continue `automatic_checkpoint_naming`",
+)
 PRELOADING = Feature(
     "preloading imports",
     changes="In the fork server only, during an import: `os.environ`, `random`, `tempfile` and "
@@ -434,7 +438,8 @@ TRAINER_FILES = _optional(
     "trainer_files",
     "a restart may leave the trainer's own checkpoints duplicated, outdated or missing",
     "Trainer's `_save_checkpoint`, and `_save_checkpoint`, `_link_checkpoint` and "
-    "`_remove_checkpoint` of Lightning's `ModelCheckpoint`, to undo them in a restore",
+    "`_remove_checkpoint` of Lightning's `ModelCheckpoint`, to undo them in a restore. Links "
+    "the trainer's checkpoints into a new output folder",
 )
 DISK_SPACE = _optional(
     "disk_space",
