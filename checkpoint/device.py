@@ -154,6 +154,11 @@ def in_cuda_graph() -> bool:
     return bool(_cuda.is_initialized() and _cuda.is_current_stream_capturing())
 
 
+def graph_classes() -> list[type]:
+    """torch's classes that capture a CUDA graph between ``capture_begin`` and ``capture_end``."""
+    return [_cuda.CUDAGraph, *filter(None, [getattr(torch.accelerator, "Graph", None)])]
+
+
 # ---- streams and events
 
 

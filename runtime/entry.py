@@ -32,6 +32,7 @@ def before_script(
         STOPS.before_script()
     if not is_loaded():
         return
+    from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
     from ftrain.runtime.extensions.experiment.weights import watch_loads, were_loaded
     from ftrain.runtime.extensions.fast_restart.compiler.caches import share_compile_caches
     from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
@@ -50,6 +51,7 @@ def before_script(
     retry_saves(rank_environment())  # first, so that it sees the temporary file of an atomic save
     watch_saves(context, rank, start_counting(context, rank, *reports, were_loaded))
     watch_loads()
+    CAPTURES.watch(rank_environment())
     start_sampling(context)
     share_compile_caches(run_handoff(context.config), rank)
     if link is None:

@@ -236,13 +236,15 @@ DIAGNOSIS = Feature(
     "also kernels on the other `c10d` operators and `wait_tensor`, `Work.wait`, `get_future`, "
     "`_broadcast_coalesced` and `Stream.wait_event`; in a step with transfers, `Work.wait` and "
     "`get_future`. On a GPU, "
-    "`torch.autograd._engine_run_backward`, to mark where backward begins. Two `ftrain_diagnosis` "
+    "`torch.autograd._engine_run_backward`, to mark where backward begins. `capture_begin` and "
+    "`capture_end` of CUDA graphs, to notice collectives in them. Two `ftrain_diagnosis` "
     "operators measure the cost. Threads follow the GPU and sample the main thread's stack",
 )
 FLIGHT_RECORDER = Feature(
     "reading torch's flight recorder",
     (
         "torch._C:_distributed_c10d._dump_fr_trace_json",
+        "torch._C:_distributed_c10d.Backend._get_sequence_number_for_group",
         "torch._C:_dispatch_get_computed_kernel_for_dispatch_key",
         "torch.autograd:_engine_run_backward",
         f"{_C10D}:_world",

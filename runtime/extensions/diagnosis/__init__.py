@@ -19,6 +19,7 @@ Collectives:
 - ``flight_recorder.py``: reads torch's flight recorder for that.
 - ``gpu_progress.py``: follows how far the GPU has come, by CUDA events that a thread only queries.
 - ``gpu_operations.py``: tells from those events which collective the GPU waits in.
+- ``graph_captures.py``: notices collectives in CUDA graphs, whose replays nothing records.
 
 Step times:
 

@@ -15,12 +15,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ftrain.comms.environment import variable
 from ftrain.runtime.base.patching.catalog import FLIGHT_RECORDER, missing
 from ftrain.runtime.base.process_group import backend_for, backends
 
 CPU_BACKEND, GPU_BACKEND = "gloo", "nccl2"
 GPU_LAG_S = 1.1  # nccl2's watchdog looks for completed collectives once a second
 _GPU_SINCE = "2.16"  # an earlier recorder takes nccl2's collectives for complete once enqueued
+_BLOCKING_WAIT = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")  # the first that is set counts
+_TRUE = ("1", "y", "yes", "t", "true")  # as torch reads a variable
 # Parts of torch's names, without underscores.  The first that a name contains decides.
 _OPERATIONS = {
     "allreduce": "all_reduce",
@@ -64,6 +67,7 @@ def readable_backends(gpu: torch.device | None) -> tuple[str, ...]:
     for group in list(dist.distributed_c10d._world.pg_names):
         if type(group) is not dist.ProcessGroup:  # it may bypass torch's operators altogether
             continue
+        names = set()
         for device_type in backends(group).keys() & {"cpu", "cuda"}:
             try:
                 name = backend_for(group, torch.device(device_type)).name()
@@ -71,14 +75,25 @@ def readable_backends(gpu: torch.device | None) -> tuple[str, ...]:
                 continue
             if name == CPU_BACKEND and device_type == "cuda" and group is world and gpu is not None:
                 return ()  # gloo's entries don't tell a wait for the GPU from one for a peer
-            if name == CPU_BACKEND or (name == GPU_BACKEND and torch.__version__ >= _GPU_SINCE):
-                found.add(name)
+            if name == CPU_BACKEND or (name == GPU_BACKEND and _shows_gpu_completion()):
+                names.add(name)
             elif device_type == "cuda":
                 return ()
+        # A group's backends share one counter, so ranks whose threads take turns differently, as
+        # during dcp.async_save, give the same collective different numbers.
+        if len(names) > 1:
+            return ()
+        found |= names
     # A recorder that TORCH_FR_BUFFER_SIZE=0 has turned off knows no groups.
     if not found or not all(_dump(name, entries=False).get("pg_config") for name in found):
         return ()
     return tuple(sorted(found | {CPU_BACKEND}))  # a script may add a gloo group at any time
+
+
+def _shows_gpu_completion() -> bool:
+    """Blocking waits turn the watchdog off, so DDP's last bucket looks incomplete after a step."""
+    blocks = next(filter(None, map(variable, _BLOCKING_WAIT)), "").lower() in _TRUE
+    return torch.__version__ >= _GPU_SINCE and not blocks
 
 
 def counters(backend: str) -> tuple[list[str], list[str]]:

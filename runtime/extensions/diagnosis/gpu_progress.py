@@ -19,6 +19,7 @@ import torch
 from ftrain.checkpoint import device
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
 
 _POLL_S = 0.05
 _STALLED_AFTER_NS = 200_000_000  # without progress; also the time between two probes
@@ -47,7 +48,6 @@ class GpuProgress:
     def __init__(self, page: TelemetryPage) -> None:
         self._page = page
         self.stream: device.Stream | None = None  # in which the steps run; compared by identity
-        self.has_graphs = False  # with collectives, whose replays can't be seen
         self.copy_progress: Callable[[], int] = lambda: 0  # changes while a snapshot is copied
         self.caught_up = 1.0  # the share of recent queries at which the host was not ahead
         self._copied = 0
@@ -111,7 +111,7 @@ class GpuProgress:
 
     def publish(self) -> None:
         """Write what is known to the page.  Makes no CUDA call."""
-        if self._thread is None and not self.has_graphs:  # no GPU is in use
+        if self._thread is None and not CAPTURES.has_collectives:  # no GPU is in use
             return
         page, now_ns = self._page, time.monotonic_ns()
         with self._lock:
@@ -126,7 +126,7 @@ class GpuProgress:
             self._published_ns = now_ns
             stalled_ns = now_ns - self._since_ns if self._has_work() else 0
             stale = 0 < self._query_began_ns < now_ns - _STALE_NS
-            page[Word.GPU_OPAQUE] = self.has_graphs or stale or bool(self._opaque_streams)
+            page[Word.GPU_OPAQUE] = CAPTURES.has_collectives or stale or bool(self._opaque_streams)
             page[Word.GPU_PHASE] = self._phases[0][1] + 1 if self._phases else 0
             page[Word.GPU_STALLED_NS] = stalled_ns if stalled_ns > _STALLED_AFTER_NS else 0
 

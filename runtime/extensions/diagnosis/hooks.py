@@ -35,6 +35,7 @@ from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.patches import Patches, wrap_with
 from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuOperation, Span
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
 from ftrain.runtime.extensions.diagnosis.recorder import CollectiveRecorder, Operation
 from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
 from ftrain.runtime.extensions.diagnosis.wrapper import RAISED, Begin, End, wrapped
@@ -227,7 +228,7 @@ class CollectiveHooks:
     ) -> _GpuCall | bool | None:
         """For a collective that is not recorded; True: one on the CPU, for which the step waits."""
         if tensor.is_cuda and in_cuda_graph():
-            self._progress.has_graphs = True
+            CAPTURES.has_collectives = True
             return None
         if not self._in_training_thread():
             self.other_thread_s = monotonic()
@@ -246,7 +247,7 @@ class CollectiveHooks:
         self, group: Any, tensor: torch.Tensor, operation: int, nbytes: int, peer: int, by_ddp: bool
     ) -> _GpuCall | None:
         if in_cuda_graph():
-            self._progress.has_graphs = True
+            CAPTURES.has_collectives = True
             return None
         gpu = tensor.device
         if not self._in_training_thread():

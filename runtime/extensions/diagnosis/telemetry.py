@@ -27,6 +27,7 @@ from ftrain.runtime.base.process_group import backends, is_observable
 from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
 from ftrain.runtime.extensions.diagnosis.flight_recorder import readable_backends
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
 from ftrain.runtime.extensions.diagnosis.hooks import CollectiveHooks
 from ftrain.runtime.extensions.diagnosis.recorder import CollectiveRecorder
 from ftrain.runtime.extensions.diagnosis.replicas import (
@@ -95,6 +96,7 @@ class RankTelemetry:
         self._batch_size = 0
         self._digests: deque[tuple[StartedDigest, int, int]] = deque()  # with those two counts
         self._costs = CostAccount()
+        CAPTURES.watch(environment)  # if ftrain was not loaded before the script
         gpu = training_gpu()
         # After a recovery in place, the recorder's groups are not those of the script.
         always = config.detection.record_collectives == "always" or config.recovery.in_place
@@ -233,7 +235,7 @@ class RankTelemetry:
         ordered = self._words[_TIMING_ORDERS] != self._orders
         if completed not in self._untimed or long_steps or ordered or hooks.follows_waits:
             self._choose_timing(completed)
-        if self._progress.has_graphs:
+        if CAPTURES.has_collectives:
             self._warn(f"diagnosis can't follow collectives in CUDA graphs: {_WITHOUT_EVIDENCE}")
 
     def _choose_timing(self, step: int) -> None:

@@ -4,6 +4,7 @@ import functools
 import hashlib
 import json
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 options = json.loads(Path("diagnosis.json").read_text())
+os.environ.update(options.get("variables", {}))
 rank = int(os.environ["RANK"])
 device = torch.device("cuda", rank)  # also where each rank has a local node of its own
 torch.cuda.set_device(device)
@@ -32,6 +34,16 @@ if "slow_copy_at" in options:  # 32 chunks of 128 KiB, each with an event behind
     gpu_streams._MARKED_BYTES = 1
     parameters.append(torch.zeros(1 << 20, device=device, requires_grad=True))
 optimizer = torch.optim.SGD(parameters, 1e-2, momentum=0.9)
+
+
+def capture_an_all_reduce():
+    graph, one = torch.cuda.CUDAGraph(), torch.ones(1, device=device)
+    with torch.cuda.graph(graph):
+        dist.all_reduce(one)
+    return graph, one
+
+
+early_graph = capture_an_all_reduce() if options.get("captures_first") else None
 session, steps, faulty = None, range(options["steps"]), False
 if not options.get("plain"):
     import ftrain
@@ -66,7 +78,35 @@ def slow_gather(seconds):
     world.unregister_pre_hook(last)
 
 
-synchronizations = []
+def save_in_background(may_begin):
+    """Rank 1's thread makes its first collective before the step does, and rank 0's afterwards."""
+    import torch.distributed.checkpoint as dcp
+
+    class Planner(dcp.DefaultSavePlanner):
+        def create_local_plan(self):
+            if rank == 0:
+                may_begin.wait()
+            return super().create_local_plan()
+
+    count = dist.group.WORLD._get_backend(torch.device("cpu"))._get_sequence_number_for_group
+    before = count()
+    dcp.async_save({"one": torch.ones(1)}, checkpoint_id="own", planner=Planner())
+    while rank == 1 and count() == before:
+        time.sleep(0.01)
+
+
+def leave_out_a_replay(graph, one):
+    """The script's own bug: rank 1 waits in a graph, and rank 0 in another group."""
+    other = dist.new_group()
+    dist.all_reduce(one, group=other)
+    if rank == 1:
+        graph.replay()
+        one.item()
+    dist.all_reduce(one, group=other)
+    one.item()
+
+
+synchronizations, enqueued = [], threading.Event()
 for step in steps:
     if rank == 1 and step == options.get("slow_copy_at"):
         os.environ["EMULATED_GPU_COPY_BYTES_PER_S"] = "1e6"
@@ -77,6 +117,10 @@ for step in steps:
         slow_gather(8)
     if step == options.get("graph_at"):
         capture_a_graph()
+    if step == options.get("replay_at") and not ftrain.attempt().restarts:
+        leave_out_a_replay(*early_graph or capture_an_all_reduce())
+    if step == options.get("async_save_at") and not ftrain.attempt().restarts:
+        save_in_background(enqueued)
     if step == options.get("evaluation_at") and rank == 0:
         with session.phase("evaluate"):
             gpu_controls.busy(options["evaluation_s"])
@@ -90,6 +134,8 @@ for step in steps:
     if options.get("item"):
         loss.item()
     loss.backward()
+    if step == options.get("async_save_at"):
+        enqueued.set()
     optimizer.step()
     optimizer.zero_grad()
     if session and step >= options.get("log_from", 10**6):
@@ -100,4 +146,5 @@ for parameter in net.parameters():
     digest.update(local.detach().cpu().numpy().tobytes())
 result = {"weights": digest.hexdigest(), "synchronizations": synchronizations}
 Path(f"result-{rank}.json").write_text(json.dumps(result))
+del early_graph  # NCCL waits for the graphs that use a group
 dist.destroy_process_group()

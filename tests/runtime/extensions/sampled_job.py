@@ -12,6 +12,7 @@ import traceback
 import warnings
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -22,6 +23,7 @@ from ftrain.comms.monitoring.rank_tables import RankTables
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base import collective_kernels
+from ftrain.runtime.extensions.diagnosis.flight_recorder import readable_backends
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.monitor.heartbeat import Heartbeat
@@ -55,7 +57,8 @@ dist.all_reduce(values(), group=other_group)
 environment = replace(rank_environment(), rank=rank, world_size=2)
 detection = replace(environment.config.detection, slow_ratio=1e9)  # the checks make long steps
 environment = replace(environment, session_config=replace(environment.config, detection=detection))
-telemetry = RankTelemetry(page, environment, {})
+warned = []
+telemetry = RankTelemetry(page, environment, {}, warned.append)
 heartbeat = Heartbeat(page, telemetry.poll)
 
 
@@ -229,6 +232,37 @@ def a_gpu_that_is_held_before_backward_has_not_entered_its_collectives():
         values().sum().item()
 
 
+def a_collective_that_an_untimed_step_captures_is_noticed():
+    tensor = values()
+    for has_collective in (False, True):
+        with step():
+            assert not telemetry.timed
+            graph = torch.cuda.CUDAGraph()
+            with torch.cuda.graph(graph):
+                tensor += 1
+                if has_collective:
+                    dist.all_reduce(tensor, group=other_group)
+        assert any("collectives in CUDA graphs" in text for text in warned) == has_collective
+        graph.reset()
+    telemetry.poll()
+    assert page[Word.GPU_OPAQUE]
+
+
+def the_recorder_is_not_read_where_it_would_mislead():
+    assert readable_backends(device) == ("gloo", "nccl2")
+    for variables, readable in (
+        ({"TORCH_NCCL_BLOCKING_WAIT": "1"}, False),
+        ({"NCCL_BLOCKING_WAIT": "True"}, False),
+        ({"TORCH_NCCL_BLOCKING_WAIT": "0", "NCCL_BLOCKING_WAIT": "1"}, True),
+    ):
+        with mock.patch.dict(os.environ, variables):
+            assert bool(readable_backends(device)) == readable
+    dist.new_group(backend="gloo")
+    assert readable_backends(device)
+    dist.new_group(backend="cpu:gloo,cuda:nccl")
+    assert not readable_backends(device)
+
+
 def installing_the_hooks_again_and_again_changes_nothing():
     """It compiles nothing anew, warns of nothing and keeps nothing."""
     graphs, hooks = [], telemetry._hooks
@@ -286,11 +320,14 @@ the_waits_of_ddp_and_of_functional_collectives_are_seen()
 the_first_transfer_is_recorded()
 if on_gpu:
     a_gpu_that_is_held_before_backward_has_not_entered_its_collectives()
+    a_collective_that_an_untimed_step_captures_is_noticed()
 else:
     no_refused_collective_and_none_of_another_thread_is_pending()
 heartbeat.close()  # the next check would count its objects while it reads the flight recorder
 installing_the_hooks_again_and_again_changes_nothing()
 the_hooks_stay_while_another_thread_makes_collectives()
+if on_gpu:
+    the_recorder_is_not_read_where_it_would_mislead()
 telemetry.close()
 assert (tables.pending(), page[Word.COLLECTIVES_UNREAD]) == ((), 0)
 dist.barrier()

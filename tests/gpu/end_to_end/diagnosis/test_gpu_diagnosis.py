@@ -180,6 +180,37 @@ def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, op
 
 
 @pytest.mark.end_to_end
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"backend": "cpu:gloo,cuda:nccl", "async_save_at": 16},
+        {"variables": {"TORCH_NCCL_BLOCKING_WAIT": "1"}, "item": True},
+    ],
+    ids=["during async_save", "with blocking waits"],
+)
+def test_a_stuck_gpu_is_named_where_the_flight_recorder_would_mislead(tmp_path, options):
+    tokens = "detection.node_failures_max=1", "detection.slow_ratio=1000", *IMPATIENT
+    tokens += ("detection.user_stall_s=30",)
+    options |= {"steps": 18, "fault_at": 16, "faulty_s": 3600}
+    launch = run(tmp_path, *WITH_A_SPARE, *tokens, **options)
+    [incident] = launch.events("incident")
+    assert incident["cause"].startswith("the GPU of rank 1 (node 1) is stuck")
+    assert quarantined(launch) == [1]
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("first", [False, True], ids=["in an untimed step", "before the Session"])
+def test_a_gpu_that_waits_in_a_captured_collective_is_not_stuck(tmp_path, first):
+    tokens = "detection.node_failures_max=1", "detection.slow_ratio=1000", *IMPATIENT
+    tokens += ("detection.user_stall_s=15",)
+    launch = run(tmp_path, *WITH_A_SPARE, *tokens, steps=14, replay_at=11, captures_first=first)
+    [incident] = launch.events("incident")
+    assert "is stuck" not in incident["cause"]
+    assert "detection.user_stall_s" in incident["cause"]
+    assert not first or "can't follow collectives in CUDA graphs" in launch.shown
+
+
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("fsdp", [False, True], ids=["DDP is swapped", "FSDP is reported"])
 def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")
