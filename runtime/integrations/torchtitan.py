@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations import next_steps, trainer_work
@@ -61,10 +62,11 @@ class TitanAdapter:
                         patches.wrap(self._checkpointer, "load", lambda *_, **__: True)
                     self._open()  # train() reads the step number first
                 result = train(*arguments, **named)
-                if self._stop is not None:  # train() is under @record, which swallows exit code 0
+                if self._stop is not None:  # in 0.4, train()'s @record swallows exit code 0
                     raise self._stop
                 self._finish()  # the data may have run out
             except SystemExit:  # torchtitan's main() would not wait for its checkpoint or its logs
+                self._write_metrics()
                 self._trainer.close()
                 raise
         return result
@@ -163,7 +165,14 @@ class TitanAdapter:
         if self._step_done:
             self._step_done = False
             lifecycle.end_step()
+            if lifecycle.generation.page[Word.KEPT_STEP] == lifecycle.run.step:
+                self._write_metrics()  # a restart from this snapshot would not repeat the step
         lifecycle.abandon_step()
+
+    def _write_metrics(self) -> None:
+        """From 0.5 on, torchtitan holds a step's metrics back until the next step is enqueued."""
+        if flush := getattr(getattr(self._trainer, "metrics_processor", None), "flush", None):
+            flush()
 
     def _finish(self, *, paused: bool = False) -> None:
         if (lifecycle := self._lifecycle) is None:

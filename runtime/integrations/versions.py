@@ -17,7 +17,7 @@ SUPPORTED = {
     "deepspeed": ((0, 18, 4), (0, 21)),
     "lightning": ((2, 5), (3,)),
     "pytorch_lightning": ((2, 5), (3,)),
-    "torchtitan": ((0, 4), (0, 5)),
+    "torchtitan": ((0, 4), (0, 6)),
 }
 """By package: the first version that is tested, and the first later one that is not."""
 

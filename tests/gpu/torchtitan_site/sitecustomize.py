@@ -1,4 +1,4 @@
-"""Lets torchtitan 0.4 be imported without the renderers package."""
+"""Lets torchtitan be imported without the renderers package."""
 
 import os
 import sys

@@ -3,6 +3,7 @@
 import gc
 import time
 from dataclasses import replace
+from importlib import metadata
 from pathlib import Path
 
 from grain import ReadOptions
@@ -21,6 +22,8 @@ from torchtitan.observability.metrics import MetricsProcessor
 from torchtitan.trainer import Trainer
 
 STEPS, DIM, VOCABULARY, CONTEXT = 6, 16, 32, 16
+OLD = metadata.version("torchtitan").startswith("0.4.")  # 0.5 has moved and renamed settings
+GRAPH = "cuda_graph" if OLD else "accelerator_graph"
 
 
 def _model(parallelism, layers, experts):
@@ -40,6 +43,10 @@ def _model(parallelism, layers, experts):
         block.attention.inner_attention = CausalAttention.Config(sharding_config=sharding)
         if experts:
             block.feed_forward.load_balance_coeff = 0.01  # an optimizer hook updates a buffer
+    if OLD:
+        model.local_compile_regions = []
+    else:
+        model.local_compile.regions = []
     return replace(
         model,
         dim=DIM,
@@ -48,7 +55,6 @@ def _model(parallelism, layers, experts):
         norm=replace(model.norm, normalized_shape=DIM),
         tok_embeddings=replace(model.tok_embeddings, num_embeddings=VOCABULARY, embedding_dim=DIM),
         lm_head=replace(model.lm_head, in_features=DIM, out_features=VOCABULARY),
-        local_compile_regions=[],
     )
 
 
@@ -66,7 +72,10 @@ def _recipe(layers=1, experts=4, **degrees):
     optimizers = [optim.AdamW.Config(pattern=".", lr=0.01)]
     if parallelism.pipeline_parallel_degree == 1:  # each stage would need a match
         optimizers.insert(0, optim.AdamW.Config(pattern="norm", lr=0.02))
-    return Trainer.Config(
+    training = {"num_tokens_per_microbatch_per_dp_rank": CONTEXT, f"disable_{GRAPH}s": True}
+    if OLD:
+        training |= {"max_context_length": CONTEXT, "mixed_precision_param": "float32"}
+    config = Trainer.Config(
         model=_model(parallelism, layers, experts),
         parallelism=parallelism,
         hf_assets_path="tokenizer",
@@ -77,19 +86,16 @@ def _recipe(layers=1, experts=4, **degrees):
             lr_scheduler=optim.LRSchedulersContainer.Config(warmup_steps=2, total_steps=STEPS + 2),
             ema=optim.EMA.Config(decays=[0.5], buffer_patterns=["expert_bias"]),
         ),
-        training=TrainingConfig(
-            num_tokens_per_microbatch_per_dp_rank=CONTEXT,
-            max_context_length=CONTEXT,
-            steps=STEPS,
-            disable_cuda_graphs=True,
-            mixed_precision_param="float32",
-        ),
+        training=TrainingConfig(steps=STEPS, **training),
         validator=Validator.Config(freq=3, steps=1, dataloader=_loader()),
         checkpointer=CheckpointManager.Config(interval=3, last_save_model_only=False),
         metrics=MetricsProcessor.Config(log_freq=1, disable_color_printing=True),
         activation_remat=None,
         debug=DebugConfig(seed=1),
     )
+    if not OLD:
+        config.precision.param_dtype = "float32"
+    return config
 
 
 def fsdp_tp_ep():
@@ -101,21 +107,23 @@ def pipeline():
     schedule = {"pipeline_parallel_schedule": "Interleaved1F1B", "num_pp_microbatches": 2}
     config = _recipe(layers=2, pipeline_parallel_degree=2, **schedule)
     config.training.steps += 1
+    config.validator.freq = 4  # at the kill, it would make 0.5 write the metrics that it holds back
     return config
 
 
 def cuda_graphs():
     """The forward and backward passes are in one graph, and the update is in another."""
     config = _recipe(experts=0)
-    config.training.disable_cuda_graphs = False
-    config.optim.enable_cuda_graph = True
+    setattr(config.training, f"disable_{GRAPH}s", False)
+    setattr(config.optim, f"enable_{GRAPH}", True)
     config.validator = None
     return config
 
 
 def cuda_graphs_until_stopped():
     """Its second step lasts until the request to stop has reached the rank."""
-    log = MetricsProcessor.log
+    name = "log" if OLD else "log_async"
+    log = getattr(MetricsProcessor, name)
 
     def wait_and_log(self, step, *arguments, **named):
         if step == 2:
@@ -125,7 +133,7 @@ def cuda_graphs_until_stopped():
                 time.sleep(0.02)
         log(self, step, *arguments, **named)
 
-    MetricsProcessor.log = wait_and_log
+    setattr(MetricsProcessor, name, wait_and_log)
     return cuda_graphs()
 
 

@@ -1,4 +1,4 @@
-"""What torchtitan 0.4 needs from a real GPU, with and without ftrain."""
+"""What torchtitan needs from a real GPU, with and without ftrain."""
 
 import time
 from dataclasses import dataclass

@@ -26,7 +26,8 @@ pytestmark = [
 ]
 
 SITE = TESTS / "gpu/torchtitan_site"
-PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/gpu-setup installs them
+# .ci/gpu-setup installs them. The variable names a folder with another version.
+PACKAGES = Path(os.environ.get("TEST_TORCHTITAN") or f"{sys.prefix}/torchtitan/site-packages")
 STEPS, OWN_CHECKPOINT, TOKENS = 6, 3, 16  # as in the recipes
 
 
@@ -130,6 +131,10 @@ def metrics(text):
     return set(re.findall(r"(?:validate )?step: +\d+ +loss: +\S+(?: +grad_norm: +\S+)?", text))
 
 
+def step_of(line):
+    return int(re.search(r"\d+", line)[0])
+
+
 def rank_logs(launch):
     return "".join(path.read_text() for path in sorted(launch.run_dir.glob("logs/*/*/*/*.log")))
 
@@ -159,7 +164,7 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
     with attached(tmp_path, "pipeline", 2, "snapshot.every_steps=4", kill_at(6)) as launch:
         finish(launch)
     assert saved(tmp_path, STEPS + 1) == saved(tmp_path / "plain", STEPS + 1)
-    later = {one for one in metrics(printed) if int(re.search(r"\d+", one)[0]) > OWN_CHECKPOINT}
+    later = {one for one in metrics(printed) if step_of(one) > OWN_CHECKPOINT}
     assert metrics(rank_logs(launch)) == later
     assert rank_logs(launch).count("Loading the checkpoint") == 2  # once on each rank
 
@@ -167,7 +172,7 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
 @pytest.mark.end_to_end
 def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monkeypatch):
     """The first launch starts cold and is stopped. The second has the default settings."""
-    torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
+    printed = torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
     prepare(tmp_path)
     with monkeypatch.context() as cold:
         cold.delenv("WARM_START_PATH", raising=False)
@@ -177,6 +182,7 @@ def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monk
             assert launch.wait(TIMEOUT_S) == 75
     (stopped,) = (event["version"]["step"] for event in launch.events("published"))
     assert stopped == 2
+    assert metrics(rank_logs(launch)) == {one for one in metrics(printed) if step_of(one) <= 2}
 
     rollback = ["checkpoints", "rollback", "run", "--step=2", f"--skip={STEPS}:{STEPS + 1}"]
     subprocess.run([*FTRAIN, *rollback], cwd=tmp_path, check=True)
