@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,7 @@ def variables():
         libraries = "torchtitan.trainer torchtitan.models.qwen3"
         libraries = f"{os.environ['WARM_START_LIBRARIES']} {libraries}"
         found |= {"WARM_START_PATH": paths, "WARM_START_LIBRARIES": libraries}
+        found["TORCHTITAN_PACKAGES"] = str(PACKAGES)  # each value of TORCH* has its own images
     return found
 
 
@@ -78,7 +80,10 @@ def torchrun(folder, recipe, ranks):
             assert process.wait(TIMEOUT_S) == 0, (folder / "torchrun.log").read_text()
         finally:
             process.terminate()
-    return (folder / "torchrun.log").read_text()
+    printed = (folder / "torchrun.log").read_text()
+    (installed,) = metadata.distributions(name="torchtitan", path=[str(PACKAGES)])
+    assert f"torchtitan version: {installed.version}" in printed
+    return printed
 
 
 def attached(folder, recipe, ranks, *tokens, **harness):
