@@ -48,6 +48,7 @@ class TitanAdapter:
                 "trainer.train() was called a second time, and would resume the first call's run: "
                 "create a new trainer for each phase"
             )
+        _refuse_offloaded_moments(self._trainer.config)
         self._attachment.driver.call.parts = {"config": self._trainer.config}
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
@@ -200,6 +201,16 @@ class _LoaderState:
                 "launch with the saved run's dataset and degrees of parallelism, or start from "
                 "torchtitan's own checkpoint with a new --run-dir"
             ) from error
+
+
+def _refuse_offloaded_moments(config: Any) -> None:
+    """A restore replaces these tensors, while torchtitan's ``state_dict`` keeps the old ones."""
+    optimizers = getattr(config.optim.optimizer, "optimizers", ())
+    if any(getattr(one, "moment_cpu_offload_fraction", 0) for one in optimizers):
+        raise SessionError(
+            "torchtitan's moment_cpu_offload_fraction is not supported, because a restart would "
+            "leave zeros for those Adam moments in later checkpoints: set it to 0 in the recipe"
+        )
 
 
 def _part(owner: Any, name: str) -> Any:

@@ -141,3 +141,9 @@ def cuda_graphs_longer():
     config = cuda_graphs()
     config.training.steps += 2
     return config
+
+
+def offloaded_moments():
+    config = _recipe(experts=0)
+    config.optim.optimizer.optimizers[-1].moment_cpu_offload_fraction = 0.5
+    return config

@@ -45,6 +45,11 @@ def variables():
     return found
 
 
+def version():
+    (installed,) = metadata.distributions(name="torchtitan", path=[str(PACKAGES)])
+    return installed.version
+
+
 def prepare(folder):
     """Write a tokenizer and texts."""
     (folder / "tokenizer").mkdir(parents=True)
@@ -81,8 +86,7 @@ def torchrun(folder, recipe, ranks):
         finally:
             process.terminate()
     printed = (folder / "torchrun.log").read_text()
-    (installed,) = metadata.distributions(name="torchtitan", path=[str(PACKAGES)])
-    assert f"torchtitan version: {installed.version}" in printed
+    assert f"torchtitan version: {version()}" in printed
     return printed
 
 
@@ -201,3 +205,15 @@ def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monk
     assert found["train_state"] == {"step": STEPS + 2, "ntokens_seen": TOKENS * (STEPS + 1)}
     updates = {count for key, count in found["optimizer"].items() if key.endswith(".step")}
     assert updates == {STEPS + 1}
+
+
+@pytest.mark.end_to_end
+def test_adam_moments_in_host_memory_are_refused(tmp_path):
+    if version().startswith("0.4."):
+        pytest.skip("needs torchtitan 0.5")
+    prepare(tmp_path)
+    with attached(tmp_path, "offloaded_moments", 1) as launch:
+        assert launch.wait(TIMEOUT_S) == 2
+    assert "moment_cpu_offload_fraction is not supported" in launch.shown
+    assert "1 failed start" in launch.shown
+    assert not metrics(rank_logs(launch))
