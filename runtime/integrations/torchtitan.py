@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations import next_steps, trainer_work
@@ -47,6 +48,7 @@ class TitanAdapter:
                 "trainer.train() was called a second time, and would resume the first call's run: "
                 "create a new trainer for each phase"
             )
+        _refuse_offloaded_moments(self._trainer.config)
         self._attachment.driver.call.parts = {"config": self._trainer.config}
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
@@ -61,10 +63,11 @@ class TitanAdapter:
                         patches.wrap(self._checkpointer, "load", lambda *_, **__: True)
                     self._open()  # train() reads the step number first
                 result = train(*arguments, **named)
-                if self._stop is not None:  # train() is under @record, which swallows exit code 0
+                if self._stop is not None:  # in 0.4, train()'s @record swallows exit code 0
                     raise self._stop
                 self._finish()  # the data may have run out
             except SystemExit:  # torchtitan's main() would not wait for its checkpoint or its logs
+                self._write_metrics()
                 self._trainer.close()
                 raise
         return result
@@ -163,7 +166,14 @@ class TitanAdapter:
         if self._step_done:
             self._step_done = False
             lifecycle.end_step()
+            if lifecycle.generation.page[Word.KEPT_STEP] == lifecycle.run.step:
+                self._write_metrics()  # a restart from this snapshot would not repeat the step
         lifecycle.abandon_step()
+
+    def _write_metrics(self) -> None:
+        """From 0.5 on, torchtitan holds a step's metrics back until the next step is enqueued."""
+        if flush := getattr(getattr(self._trainer, "metrics_processor", None), "flush", None):
+            flush()
 
     def _finish(self, *, paused: bool = False) -> None:
         if (lifecycle := self._lifecycle) is None:
@@ -191,6 +201,16 @@ class _LoaderState:
                 "launch with the saved run's dataset and degrees of parallelism, or start from "
                 "torchtitan's own checkpoint with a new --run-dir"
             ) from error
+
+
+def _refuse_offloaded_moments(config: Any) -> None:
+    """A restore replaces these tensors, while torchtitan's ``state_dict`` keeps the old ones."""
+    optimizers = getattr(config.optim.optimizer, "optimizers", ())
+    if any(getattr(one, "moment_cpu_offload_fraction", 0) for one in optimizers):
+        raise SessionError(
+            "torchtitan's moment_cpu_offload_fraction is not supported, because a restart would "
+            "leave zeros for those Adam moments in later checkpoints: set it to 0 in the recipe"
+        )
 
 
 def _part(owner: Any, name: str) -> Any:

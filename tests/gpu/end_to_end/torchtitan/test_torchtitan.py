@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,8 @@ pytestmark = [
 ]
 
 SITE = TESTS / "gpu/torchtitan_site"
-PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/gpu-setup installs them
+# .ci/gpu-setup installs them. The variable names a folder with another version.
+PACKAGES = Path(os.environ.get("TEST_TORCHTITAN") or f"{sys.prefix}/torchtitan/site-packages")
 STEPS, OWN_CHECKPOINT, TOKENS = 6, 3, 16  # as in the recipes
 
 
@@ -39,7 +41,13 @@ def variables():
         libraries = "torchtitan.trainer torchtitan.models.qwen3"
         libraries = f"{os.environ['WARM_START_LIBRARIES']} {libraries}"
         found |= {"WARM_START_PATH": paths, "WARM_START_LIBRARIES": libraries}
+        found["TORCHTITAN_PACKAGES"] = str(PACKAGES)  # each value of TORCH* has its own images
     return found
+
+
+def version():
+    (installed,) = metadata.distributions(name="torchtitan", path=[str(PACKAGES)])
+    return installed.version
 
 
 def prepare(folder):
@@ -77,7 +85,9 @@ def torchrun(folder, recipe, ranks):
             assert process.wait(TIMEOUT_S) == 0, (folder / "torchrun.log").read_text()
         finally:
             process.terminate()
-    return (folder / "torchrun.log").read_text()
+    printed = (folder / "torchrun.log").read_text()
+    assert f"torchtitan version: {version()}" in printed
+    return printed
 
 
 def attached(folder, recipe, ranks, *tokens, **harness):
@@ -130,6 +140,10 @@ def metrics(text):
     return set(re.findall(r"(?:validate )?step: +\d+ +loss: +\S+(?: +grad_norm: +\S+)?", text))
 
 
+def step_of(line):
+    return int(re.search(r"\d+", line)[0])
+
+
 def rank_logs(launch):
     return "".join(path.read_text() for path in sorted(launch.run_dir.glob("logs/*/*/*/*.log")))
 
@@ -159,7 +173,7 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
     with attached(tmp_path, "pipeline", 2, "snapshot.every_steps=4", kill_at(6)) as launch:
         finish(launch)
     assert saved(tmp_path, STEPS + 1) == saved(tmp_path / "plain", STEPS + 1)
-    later = {one for one in metrics(printed) if int(re.search(r"\d+", one)[0]) > OWN_CHECKPOINT}
+    later = {one for one in metrics(printed) if step_of(one) > OWN_CHECKPOINT}
     assert metrics(rank_logs(launch)) == later
     assert rank_logs(launch).count("Loading the checkpoint") == 2  # once on each rank
 
@@ -167,7 +181,7 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
 @pytest.mark.end_to_end
 def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monkeypatch):
     """The first launch starts cold and is stopped. The second has the default settings."""
-    torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
+    printed = torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
     prepare(tmp_path)
     with monkeypatch.context() as cold:
         cold.delenv("WARM_START_PATH", raising=False)
@@ -177,6 +191,7 @@ def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monk
             assert launch.wait(TIMEOUT_S) == 75
     (stopped,) = (event["version"]["step"] for event in launch.events("published"))
     assert stopped == 2
+    assert metrics(rank_logs(launch)) == {one for one in metrics(printed) if step_of(one) <= 2}
 
     rollback = ["checkpoints", "rollback", "run", "--step=2", f"--skip={STEPS}:{STEPS + 1}"]
     subprocess.run([*FTRAIN, *rollback], cwd=tmp_path, check=True)
@@ -190,3 +205,15 @@ def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monk
     assert found["train_state"] == {"step": STEPS + 2, "ntokens_seen": TOKENS * (STEPS + 1)}
     updates = {count for key, count in found["optimizer"].items() if key.endswith(".step")}
     assert updates == {STEPS + 1}
+
+
+@pytest.mark.end_to_end
+def test_adam_moments_in_host_memory_are_refused(tmp_path):
+    if version().startswith("0.4."):
+        pytest.skip("needs torchtitan 0.5")
+    prepare(tmp_path)
+    with attached(tmp_path, "offloaded_moments", 1) as launch:
+        assert launch.wait(TIMEOUT_S) == 2
+    assert "moment_cpu_offload_fraction is not supported" in launch.shown
+    assert "1 failed start" in launch.shown
+    assert not metrics(rank_logs(launch))
