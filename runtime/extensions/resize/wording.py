@@ -62,10 +62,10 @@ def unequal_draws(generator: str, rank: int, other: int) -> str:
 def missing_samples(epoch: int, share: float) -> str:
     """The warning for ranks that split different orders of the dataset."""
     return (
-        f"warning: after the ranks or the layout changed, their samples don't add up: an epoch "
-        f"such as epoch {epoch} leaves out about {share:.0%} of the dataset, and repeats others. "
-        "The ranks' samplers shuffle differently: give the sampler a generator with the same seed "
-        "on all ranks, or seed them alike just before training"
+        f"warning: the ranks' samples don't add up: an epoch such as epoch {epoch} leaves out "
+        f"about {share:.0%} of the dataset, and repeats other samples. The ranks split different "
+        "orders, and may have done so before this resize too: give the sampler a generator with "
+        "the same seed on all ranks, or seed them alike just before training"
     )
 
 

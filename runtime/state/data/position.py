@@ -914,7 +914,9 @@ class LoaderPosition(DataPosition):
         if source is None:
             return Reader(type(sampler.inner).__name__, partial(iter, sampler.inner))
         name, same = type(source).__name__, before.batch == sampler.batch_size
-        return Reader(name, partial(iter, source), before.batch, sampler.entry, same, True)
+        # After a start inside a batch, drop_last would leave out the epoch's last samples.
+        skips = not sampler.drops_last
+        return Reader(name, partial(iter, source), before.batch, sampler.entry, same, skips)
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
         """See :meth:`DataPosition.join_group`."""

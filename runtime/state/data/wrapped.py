@@ -244,7 +244,9 @@ class WrappedPosition(DataPosition):
 
     def _entries(self, start: int, gap: int) -> Iterator[Any]:
         assert self._sampler is not None
-        seed = mix(self.seed, self._rank, self.epoch) if self._workers else None
+        # On more ranks the entries' numbers go back, and their seeds must not come again.
+        resized_at = [self._stretch.since] if self._stretch.since else []
+        seed = mix(self.seed, self._rank, self.epoch, *resized_at) if self._workers else None
         entries = iter(self._sampler.inner)
         if self._order is not None and self._order.state and self._stretch.since > 0:
             entries = self._order.repeated(entries)

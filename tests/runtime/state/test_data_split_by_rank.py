@@ -292,6 +292,15 @@ def test_samples_that_fill_no_step_are_repeated_and_counted():
     assert announced(job) == [4]
 
 
+def test_a_sampler_with_drop_last_continues_at_a_whole_step():
+    def make(rank, world):
+        return DataLoader(ALL, 4, sampler=Own(lambda: by_sample(rank, world)), drop_last=True)
+
+    job = Job(make, 2).run(5).restart(3)
+    assert sorted(job.finish()) == sorted(ALL + SHUFFLED[36:40])
+    assert announced(job) == [4]
+
+
 @pytest.mark.parametrize("world", [1, 3])
 @pytest.mark.parametrize("data", [stream, sampler])
 def test_a_split_by_files_starts_again(data, world):

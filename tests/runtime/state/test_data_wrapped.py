@@ -105,6 +105,30 @@ def test_another_number_of_ranks_continues_at_a_whole_step():
     assert [int(one) for _ in range(16) for one in after.next_in_epoch()] == order[8:]
 
 
+class Augmented:
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.rand(())
+
+
+@pytest.mark.slow
+def test_workers_draw_new_numbers_on_more_ranks():
+    def opened(world_size):
+        sampler = DistributedSampler(range(16), world_size, 0)
+        return position_in(Prefetcher(Augmented, sampler=sampler, num_workers=1), 0, world_size)
+
+    before = opened(1)
+    numbers = [before.next() for _ in range(4)]
+    after = opened(2)
+    after.load(decode_tree(encode_tree(before.state())))
+    numbers += [after.next() for _ in range(2)]
+    for position in before, after:
+        position.discard(same_epoch=False)
+    assert len(set(torch.cat(numbers).tolist())) == 12
+
+
 def test_a_resize_at_a_whole_step_says_nothing():
     def opened(world_size):
         sampler = DistributedSampler(range(40), world_size, 0)
