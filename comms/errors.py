@@ -18,6 +18,7 @@
      ├─ AuthenticationError (PermissionError)  2  the job secret does not match
      ├─ PeerLostError (ConnectionError)  1   a peer went away or never answered
      │   ├─ PeerGarbledError          what a peer sent breaks the protocol
+     │   ├─ TlsMismatchError          what answers there does not speak TLS 1.3
      │   ├─ FleetChangedError         an operation was undone because members came or went
      │   └─ FleetLeftError            this process belongs to the fleet no more
      ├─ StateError (ValueError)    2   training state can't be captured or does not fit
@@ -129,6 +130,10 @@ class PeerLostError(FtrainError, ConnectionError):
         super().__init__(*args)
         self.node = node
         self.reached = reached
+
+
+class TlsMismatchError(PeerLostError):
+    """A port is open, but answers without TLS 1.3.  Anyone on the path can send such an answer."""
 
 
 class PeerGarbledError(PeerLostError, RemoteProtocolError):

@@ -291,11 +291,12 @@ class Fleet:
             self._changed.wait_for(lambda: self._view or self._error, timeout_s)
             self.raise_if_over()
             if not self._view:
-                why = self._link.trouble or self._machine.why_waiting
+                trouble = self._link.error
+                why = str(trouble or self._machine.why_waiting)
                 why = why or "its coordinator has not answered yet"
                 raise TimeoutError(
                     f"the fleet has not let this peer in within {timeout_s:g} s: {why}"
-                )
+                ) from trouble
             return self._view
 
     def stayed(self, member: int, view: int) -> bool:

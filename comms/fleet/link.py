@@ -68,7 +68,7 @@ class FleetLink:
         from_inside: Callable[[str], str] = lambda address: address,
     ) -> None:
         self.machine = machine
-        self.trouble = ""  # why there is no connection
+        self.error: FtrainError | None = None  # why there is no connection
         self.outage_reporter: OutageReporter | None = None
         self._connected_s = time.monotonic()  # when there last was one
         self._identity, self._secret = identity, secret
@@ -83,6 +83,11 @@ class FleetLink:
         self._driver: Driver[None] = Driver(machine, lambda _: None, self._send, perform)
         self._main: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="ftrain-fleet", daemon=True)
+
+    @property
+    def trouble(self) -> str:
+        """Why there is no connection, in words."""
+        return str(self.error or "")
 
     @property
     def absent_s(self) -> float:
@@ -171,9 +176,9 @@ class FleetLink:
                     self._refused(error)
                     return
                 # Anyone on the path, or a new owner of the address, can send a refusal.
-                self.trouble = str(error)
+                self.error = error
             except FtrainError as error:  # it is being started again
-                self.trouble = str(error)
+                self.error = error
             finally:
                 if self._channel is not None:
                     self._channel, self._connected_s = None, time.monotonic()
@@ -203,7 +208,7 @@ class FleetLink:
         )
         self._was_admitted = True
         async with channel:
-            self._channel, self.trouble = channel, ""
+            self._channel, self.error = channel, None
             self.machine.connected()
             self._driver.pump()
             await self._listen(channel)

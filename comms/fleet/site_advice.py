@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 
+from ftrain.comms.errors import TlsMismatchError
+from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.messages import Obstacle
 from ftrain.comms.fleet.protocol.place import port_address, route_of
 from ftrain.comms.transport.addresses import is_loopback
@@ -44,11 +46,19 @@ def outbound_problem(address: str, obstacle: Obstacle, coordinator: str = "") ->
     return f"{_JOINING} can't reach {_problem(_FIRST, address, obstacle, mapping)}"
 
 
-def coordinator_advice(address: str) -> str:
-    """What to do if the coordinator can't be reached; empty for loopback, and for a file."""
+def coordinator_advice(
+    address: str, access: Access | None = None, error: BaseException | None = None
+) -> str:
+    """What to do if a site with this ``access`` can't reach the coordinator.  It is empty for
+    loopback, for a file, and if the ``error`` has its own remedy."""
     host, port = _split(address)
-    if not host or is_loopback(host):
+    if not host or is_loopback(host) or isinstance(error, TlsMismatchError):
         return ""
+    if access is not None and access.from_inside(address) != address:
+        return (
+            f"This site announces {address} as its own address, so it has looked for the first site"
+            " on this host. If that runs on another host, set fleet.host here to this site's address"
+        )
     return (
         f"If the first site runs, open TCP port {port} there for inbound connections, and check"
         " its fleet.bind and fleet.port"

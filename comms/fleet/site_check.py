@@ -282,7 +282,7 @@ async def _connect(access: Access, coordinator: str) -> Channel:
         return await connect(address, access.identity, access.secret, encrypt=access.encrypt)
     except (PeerLostError, RemoteProtocolError, UnicodeError) as error:
         problem = f"the joining site can't reach the first site: {error}"
-        advice = coordinator_advice(coordinator)
+        advice = coordinator_advice(coordinator, access, error)
         raise PeerLostError(f"{problem}. {advice}" if advice else problem) from None
 
 

@@ -17,12 +17,22 @@ import xxhash
 from ftrain.comms import wire
 from ftrain.comms.errors import CorruptionError, FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.protocol.shared_state import BlockId, Content, Offer, Plan, Role, agree
+from ftrain.comms.fleet.protocol.shared_state import (
+    BLOCK_BYTES,
+    BlockId,
+    Content,
+    Offer,
+    Plan,
+    Role,
+    agree,
+)
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer, StateAsk, StateContent
 from ftrain.comms.fleet.state_snapshot import CONTENT_BYTES_MAX, Landing, Snapshot
 from ftrain.comms.transport.channel_blocking import BlockingChannel
+from ftrain.comms.transport.tls import KEY_BYTES_MAX
 
 _DONORS_MAX = 16  # at a time
+_BLOCKS_PER_CONNECTION = KEY_BYTES_MAX // BLOCK_BYTES // 2  # then the next one brings new keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,17 +162,19 @@ class Fetcher:
         """Fetch blocks from one donor; returns those that are missing or corrupt."""
         missing = dict.fromkeys(blocks)
         try:
-            with self._access.connect(donor.address, self._timeout_s) as channel:
-                if channel.peer.node != donor.peer:
-                    raise PeerLostError(f"{channel.peer} answers in its place")
-                if not _ask(channel, StateAsk(donor.name, tuple(blocks))).found:
-                    raise PeerLostError("it does not offer that state any more")
-                for block in blocks:
-                    try:
-                        self._receive(channel, donor, block, plan, landing)
-                        del missing[block]
-                    except CorruptionError as error:
-                        self.tell(str(error))
+            for start in range(0, len(blocks), _BLOCKS_PER_CONNECTION):
+                part = tuple(blocks[start : start + _BLOCKS_PER_CONNECTION])
+                with self._access.connect(donor.address, self._timeout_s) as channel:
+                    if channel.peer.node != donor.peer:
+                        raise PeerLostError(f"{channel.peer} answers in its place")
+                    if not _ask(channel, StateAsk(donor.name, part)).found:
+                        raise PeerLostError("it does not offer that state any more")
+                    for block in part:
+                        try:
+                            self._receive(channel, donor, block, plan, landing)
+                            del missing[block]
+                        except CorruptionError as error:
+                            self.tell(str(error))
         except (FtrainError, OSError) as error:
             with self._lock:
                 self._lost.add(donor.member)

@@ -171,6 +171,8 @@ class Handshake(ABC):
         body = whole[_PREFIX.size :]
         if kind == _REFUSED:
             reason = body[0] if body else 0
+            if self._cleartext_refused:  # a peer that encrypts gives its reasons inside TLS
+                reason = _WHY_ENCRYPTED
             if version != PROTOCOL_VERSION:  # a release without TLS takes it for garbage
                 reason = _WHY_VERSION
             why = _WORDS.get(reason, "no reason that is known here was given")

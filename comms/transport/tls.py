@@ -4,6 +4,10 @@ A server makes a certificate when it first needs one, and a client accepts any. 
 :mod:`ftrain.comms.protocol.handshake` then runs inside the TLS connection, and both proofs cover
 the hash of that certificate (``tls-server-end-point``, RFC 5929).  A relay that ends TLS itself
 has to show another certificate, so the proofs don't match.
+
+One set of AES-GCM keys should encrypt at most about 390 GB (RFC 8446, 5.5), and ``ssl`` can't send
+a KeyUpdate.  So a one-way connection changes to a new TLS session from time to time
+(:func:`renew_keys`), and any other one ends at the limit.
 """
 
 from __future__ import annotations
@@ -11,20 +15,51 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import select
 import socket
 import ssl
+import struct
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, NoReturn
 
-from ftrain.comms.errors import FtrainError, LocalProtocolError, PeerLostError
+from ftrain.comms.errors import (
+    FtrainError,
+    LocalProtocolError,
+    PeerLostError,
+    TlsMismatchError,
+    UsageError,
+)
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.handshake import Agreement, Handshake, ServerHandshake, is_cleartext
 
+KEY_BYTES_MAX = 128 << 30  # sent with one session's keys; the rest is a margin for short records
+_FLIGHT_EVERY_BYTES = 32 << 30  # a renewal takes two flights, or three after a HelloRetryRequest
+_FLIGHT_LENGTH = struct.Struct("<H")
 _RECORD_BYTES = 16 * 1024  # of plaintext in a TLS record, at most
 _BATCH_BYTES = 1024 * 1024  # for one system call: a ring's chunk
 _HANDSHAKE_BYTES_MAX = 64 * 1024  # from a peer that is not authenticated yet; 3 KB are usual
+
+
+class _Session:
+    """One end of a TLS session, which reads and writes its ciphertext in memory."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self.tls = context.wrap_bio(self.incoming, self.outgoing, is_server)
+        self.established = False
+
+    def shake_hands(self, data: bytes = b"") -> None:
+        """Take the handshake as far as ``data`` from the peer allows.  Raises SSLError."""
+        self.incoming.write(data)
+        if not self.established:
+            with suppress(ssl.SSLWantReadError):
+                self.tls.do_handshake()
+                self.established = True
 
 
 class TlsHandshake:
@@ -32,14 +67,12 @@ class TlsHandshake:
 
     def __init__(self, inner: Handshake) -> None:
         self._inner = inner
-        self._is_server = isinstance(inner, ServerHandshake)
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
-        context, self._certificate = server_context() if self._is_server else (_client(), b"")
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, self._is_server)
+        is_server = isinstance(inner, ServerHandshake)
+        context, self._certificate = server_context() if is_server else (client_context(), b"")
+        self._session = _Session(context)
         self._received_bytes = 0
         self._cleartext = False  # the peer does not speak TLS
-        self._established = False
+        self._bound = False
         self._error: FtrainError | None = None
 
     @property
@@ -50,11 +83,14 @@ class TlsHandshake:
     @property
     def error(self) -> FtrainError | None:
         """See :class:`Handshake`."""
-        return self._error or self._inner.error
+        error = self._error or self._inner.error
+        if error is not None and self._cleartext:
+            return TlsMismatchError(f"the answer came without TLS: {error}")
+        return error
 
     def start(self) -> bytes:
         """See :class:`Handshake`."""
-        return self._advance()
+        return self._advance(b"")
 
     def needed(self) -> int:
         """How many bytes to read next, at most."""
@@ -74,38 +110,35 @@ class TlsHandshake:
         if self._received_bytes > _HANDSHAKE_BYTES_MAX:
             self._error = PeerLostError("the TLS handshake is too long")
             return b""
-        self._incoming.write(data)
-        return self._advance()
+        return self._advance(data)
 
     def wrap(self, sock: socket.socket) -> TlsSocket:
         """Take over ``sock``, on which this handshake has ended in an agreement."""
-        return TlsSocket(sock, self._tls, self._incoming, self._outgoing)
+        return TlsSocket(sock, self._session)
 
-    def _advance(self) -> bytes:
+    def _advance(self, received: bytes) -> bytes:
+        session = self._session
         try:
-            if not self._established:
-                self._tls.do_handshake()
-                self._established = True
-                certificate = self._certificate or self._tls.getpeercert(binary_form=True)
+            session.shake_hands(received)
+            if session.established and not self._bound:
+                self._bound = True
+                certificate = self._certificate or session.tls.getpeercert(binary_form=True)
                 assert certificate  # a TLS 1.3 server always shows one
                 self._inner.bind(hashlib.sha256(certificate).digest())
                 self._write(self._inner.start())
-            while count := self._inner.needed():
-                if not (data := self._tls.read(count)):
+            while self._bound and (count := self._inner.needed()):
+                if not (data := session.tls.read(count)):
                     raise ssl.SSLEOFError
                 self._write(self._inner.feed(data))
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._error = PeerLostError(
-                f"the TLS handshake failed ({_reason(error)}): another service answers there, or"
-                " the network changes the data"
-            )
-        return self._outgoing.read()
+            self._error = _handshake_error(error)
+        return session.outgoing.read()
 
     def _write(self, data: bytes) -> None:
         if data:
-            self._tls.write(data)
+            self._session.tls.write(data)
 
 
 class TlsSocket(socket.socket):
@@ -118,19 +151,18 @@ class TlsSocket(socket.socket):
     - ``poll`` does not know of :attr:`buffered` data.
     """
 
-    def __init__(
-        self,
-        sock: socket.socket,
-        tls: ssl.SSLObject,
-        incoming: ssl.MemoryBIO,
-        outgoing: ssl.MemoryBIO,
-    ) -> None:
+    def __init__(self, sock: socket.socket, session: _Session) -> None:
         timeout_s = sock.gettimeout()
         super().__init__(sock.family, sock.type, sock.proto, sock.detach())
         self.settimeout(timeout_s)
-        self._tls = tls
-        self._incoming = incoming
-        self._outgoing = outgoing
+        self._session = session
+        self._next: _Session | None = None  # whose handshake is under way
+        self._renews_as_sender = False
+        self._renews_as_receiver = False
+        self._sent_bytes = 0  # of data, since the connection's start or its last flight
+        self._received_bytes = 0  # likewise
+        self._key_bytes = 0  # of data, sent in this session
+        self._flight = b""  # as far as it has been received
         self._arrived = memoryview(b"")  # for ciphertext; it grows with the reads
         self._unsent = memoryview(b"")  # ciphertext that the kernel has not taken yet
         self._unsent_for = 0  # bytes of plaintext that count as sent with it
@@ -138,7 +170,7 @@ class TlsSocket(socket.socket):
     @property
     def buffered(self) -> bool:
         """Whether data has left the kernel and has not been read."""
-        return bool(self._incoming.pending or self._tls.pending())
+        return bool(self._session.incoming.pending or self._session.tls.pending())
 
     def sendmsg(self, buffers: Iterable[Any], *_: Any) -> int:
         """Send from the beginning of ``buffers``; returns how many of their bytes were sent."""
@@ -163,11 +195,10 @@ class TlsSocket(socket.socket):
         """Receive and decrypt.  ConnectionError for data that was changed or replayed."""
         view = memoryview(buffer)
         wanted = nbytes or view.nbytes
-        read: Any = self._tls.read  # with a buffer it returns a count, which its type omits
         count = 0
         while count < wanted:
             try:
-                more = read(wanted - count, view[count:])
+                more = self._decrypt(view[count:wanted])
             except ssl.SSLWantReadError:
                 if count and not flags & socket.MSG_WAITALL:
                     break
@@ -192,23 +223,103 @@ class TlsSocket(socket.socket):
             value = max(1, value - _RECORD_BYTES)  # most of a record may have arrived already
         super().setsockopt(level, option, value, *more)
 
+    def renew_keys(self, *, sends: bool) -> None:
+        """See :func:`renew_keys`."""
+        self._renews_as_sender = sends
+        self._renews_as_receiver = not sends
+
     def _unencrypted(self, *_: Any, **__: Any) -> NoReturn:
         raise LocalProtocolError("this call would bypass the connection's encryption")
 
     dup = sendto = sendfile = recvmsg = recvmsg_into = recvfrom = recvfrom_into = _unencrypted
 
     def _encrypt(self, buffers: Iterable[Any]) -> None:
+        flight = b""
         count = 0
         try:
+            room = KEY_BYTES_MAX
+            if self._renews_as_sender:
+                self._hear_answer()
+                if self._sent_bytes == _FLIGHT_EVERY_BYTES:
+                    flight = self._next_flight()
+                room = _FLIGHT_EVERY_BYTES - self._sent_bytes
+            room = min(room, KEY_BYTES_MAX - self._key_bytes)
+            if not room:
+                raise ConnectionError(errno.EPIPE, "the connection's keys have reached their limit")
             for buffer in buffers:
-                if part := memoryview(buffer)[:_BATCH_BYTES]:
-                    count += self._tls.write(part)
+                if part := memoryview(buffer)[: min(_BATCH_BYTES, room - count)]:
+                    count += self._session.tls.write(part)
                 if count >= _BATCH_BYTES:
                     break
         except ssl.SSLError as error:
             raise ConnectionError(errno.EPIPE, f"TLS has failed ({_reason(error)})") from None
-        self._unsent = memoryview(self._outgoing.read())
+        self._unsent = memoryview(flight + self._session.outgoing.read())
         self._unsent_for = count
+        self._sent_bytes += count
+        self._key_bytes += count
+
+    def _decrypt(self, view: memoryview) -> int:
+        """Read data that has arrived; 0 if the peer has ended TLS.  Raises SSLError."""
+        if self._renews_as_receiver:
+            if self._received_bytes == _FLIGHT_EVERY_BYTES:
+                self._take_flight()
+            view = view[: _FLIGHT_EVERY_BYTES - self._received_bytes]
+        read: Any = self._session.tls.read  # with a buffer it returns a count, which its type omits
+        count: int = read(view.nbytes, view)
+        self._received_bytes += count
+        return count
+
+    # ------------------------------------------------------------ renewing the keys
+
+    def _next_flight(self) -> bytes:
+        """The sender's next flight, as ciphertext.  It is empty while the answer is on its way."""
+        old = self._session
+        new = self._next or _Session(client_context())
+        new.shake_hands()
+        flight = new.outgoing.read()
+        old.tls.write(_FLIGHT_LENGTH.pack(len(flight)) + flight)
+        self._sent_bytes = 0
+        self._continue_with(new)
+        return old.outgoing.read()
+
+    def _hear_answer(self) -> None:
+        """Take the receiver's answer early: closing over unread data would reset the stream."""
+        if self._next is None or self._next.established:
+            return
+        poll = select.poll()
+        poll.register(self, select.POLLIN)
+        if poll.poll(0) and self._receive(_RECORD_BYTES, socket.MSG_DONTWAIT):
+            with suppress(ssl.SSLWantReadError):
+                while answer := self._session.tls.read(_RECORD_BYTES):
+                    self._next.shake_hands(answer)
+
+    def _take_flight(self) -> None:
+        """Read the sender's flight and answer it.  After SSLWantReadError, call it again."""
+        old = self._session
+        while missing := _missing_bytes(self._flight):
+            if not (part := old.tls.read(missing)):
+                raise ssl.SSLEOFError
+            self._flight += part
+        new = self._next or _Session(server_context()[0])
+        new.shake_hands(self._flight[_FLIGHT_LENGTH.size :])
+        self._flight = b""
+        self._received_bytes = 0
+        if answer := new.outgoing.read():
+            old.tls.write(answer)
+            # Nothing else goes this way, so there is room.  A sender that has gone may have left
+            # data to read.
+            with suppress(OSError):
+                super().sendall(old.outgoing.read())
+        self._continue_with(new)
+
+    def _continue_with(self, new: _Session) -> None:
+        """After a flight.  If it has ended the handshake, all that follows is in ``new``."""
+        self._next = new
+        if new.established:
+            new.incoming.write(self._session.incoming.read())
+            self._session = new
+            self._next = None
+            self._key_bytes = 0
 
     def _receive(self, wanted: int, flags: int) -> bool:
         """Get more ciphertext from the kernel; False at the end of the stream."""
@@ -217,8 +328,26 @@ class TlsSocket(socket.socket):
         if self._arrived.nbytes < size:
             self._arrived = memoryview(bytearray(size))
         count = super().recv_into(self._arrived, 0, flags)
-        self._incoming.write(self._arrived[:count])
+        self._session.incoming.write(self._arrived[:count])
         return count > 0
+
+
+def renew_keys(sock: socket.socket, *, sends: bool) -> None:
+    """Let a connection carry any amount of data in one direction.  Both ends call this at its
+    start, and nothing may go the other way from then on.
+
+    The next session's handshake runs inside the present one, which authenticates it.  The sender's
+    flights are at fixed offsets of the stream, and the answers have the other direction to
+    themselves, so the data needs no framing and never waits.
+    """
+    if isinstance(sock, TlsSocket):
+        sock.renew_keys(sends=sends)
+
+
+def _missing_bytes(flight: bytes) -> int:
+    """How much more to read, after this beginning of a flight and its length."""
+    nbytes: int = _FLIGHT_LENGTH.unpack_from(flight)[0] if len(flight) >= _FLIGHT_LENGTH.size else 0
+    return _FLIGHT_LENGTH.size + nbytes - len(flight)
 
 
 def is_buffered(sock: socket.socket) -> bool:
@@ -257,8 +386,18 @@ def server_context() -> tuple[ssl.SSLContext, bytes]:
 
 
 @cache
-def _client() -> ssl.SSLContext:
-    return _context(ssl.PROTOCOL_TLS_CLIENT)
+def client_context() -> ssl.SSLContext:
+    """This process's context as a client.  Raises UsageError if this host forbids TLS 1.3."""
+    context = _context(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        _Session(context).shake_hands()
+    except ssl.SSLError as error:
+        raise UsageError(
+            f"this host's OpenSSL settings forbid TLS 1.3 ({_reason(error)}), which a fleet needs:"
+            " allow it in openssl.cnf, the file that OPENSSL_CONF names or the system's crypto"
+            " policy. On a trusted network, you can set fleet.encrypt=false on every site instead"
+        ) from None
+    return context
 
 
 def _context(side: int) -> ssl.SSLContext:
@@ -268,6 +407,18 @@ def _context(side: int) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
+
+
+def _handshake_error(error: ssl.SSLError) -> PeerLostError:
+    failed = f"the TLS handshake failed ({_reason(error)})"
+    if getattr(error, "reason", None) == "TLSV1_ALERT_PROTOCOL_VERSION":
+        return TlsMismatchError(
+            f"{failed}: the other end refuses TLS 1.3, so check the address and that host's OpenSSL"
+            " settings"
+        )
+    return PeerLostError(
+        f"{failed}: another service answers there, or the network changes the data"
+    )
 
 
 def _reason(error: ssl.SSLError) -> str:

@@ -42,7 +42,7 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DilocoConfig, FleetConfig, FtrainConfig
 from ftrain.launch.cli.site_estimates import Estimates
 from ftrain.launch.reporting.schedule import duration_text
-from ftrain.launch.supervisor.fleet_network import network_warnings, shared_port
+from ftrain.launch.supervisor.fleet_network import network_warnings, require_tls, shared_port
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.start import with_joining_address
 
@@ -73,6 +73,7 @@ def check_site_command(tokens: Sequence[str]) -> int:
     if found.parameters and not fleet.coordinator:
         raise UsageError("--parameters needs a link to measure: give it to the site with --join")
     fleet = with_joining_address(fleet) if fleet.coordinator else replace(fleet, groups=1)
+    require_tls(fleet)
     for warning in network_warnings(fleet, secret):
         print(f"ftrain: {warning}", file=sys.stderr)
     with shared_port(fleet) as open_port:

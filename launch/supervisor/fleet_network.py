@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from ftrain.comms.protocol.key_exchange import is_short
 from ftrain.comms.transport.addresses import WILDCARDS, interface_address, is_loopback, split_host
 from ftrain.comms.transport.shared_port import SharedPort
+from ftrain.comms.transport.tls import client_context
 from ftrain.configs.schema import FleetConfig
 
 # Loopback, link-local, the private ranges, and the shared range that overlay networks use.
@@ -36,6 +37,12 @@ def shared_port(fleet: FleetConfig) -> Iterator[Callable[[], None]]:
         return
     with SharedPort((fleet.bind, *fleet.ways), fleet.port) as port:
         yield port.start
+
+
+def require_tls(fleet: FleetConfig) -> None:
+    """Raise UsageError if this launch needs TLS 1.3, and its host forbids that."""
+    if fleet.numbers and fleet.encrypt:
+        client_context()
 
 
 def network_warnings(fleet: FleetConfig, secret: str | None) -> list[str]:

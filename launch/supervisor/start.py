@@ -78,7 +78,7 @@ from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.cores import core_notes
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
-from ftrain.launch.supervisor.fleet_network import network_warnings, shared_port
+from ftrain.launch.supervisor.fleet_network import network_warnings, require_tls, shared_port
 from ftrain.launch.supervisor.found_job import (
     check_job,
     enter_job,
@@ -185,6 +185,7 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     _check_spares(settings)
     _check_new(settings)
     check_interfaces(config.snapshot.interfaces)
+    require_tls(config.fleet)
     _check_room(settings, max(1, config.fleet.groups))
     if not config.fleet.directory:  # else the fleet's launch has warned
         notes = [*core_notes(settings, max(1, config.fleet.groups))]

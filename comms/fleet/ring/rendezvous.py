@@ -56,6 +56,7 @@ from ftrain.comms.host.syscalls import (
 from ftrain.comms.protocol.handshake import Agreement, Identity
 from ftrain.comms.transport.addresses import WILDCARDS, host_id, set_congestion
 from ftrain.comms.transport.bulk import send_unpaced
+from ftrain.comms.transport.tls import renew_keys
 
 _ARRIVED_MAX = 256  # lanes that nobody has asked for yet; the oldest is dropped for a newer one
 _ARRIVED_FEW = 16  # more than a change needs: then those that have hung up are dropped
@@ -284,6 +285,7 @@ class RingRendezvous:
             undo.enter_context(sock)
             _expect(agreement.peer, right)
             sock.setblocking(True)
+            renew_keys(sock, sends=True)
             if sock.family != socket.AF_UNIX:
                 # Buffers stay the kernel's: the ring bounds what is under way, and with less room
                 # than that chunks leave in pieces, which costs a sixth more core time.
@@ -380,6 +382,7 @@ class RingRendezvous:
             if head.word is not FrameKind.JOIN or len(fds) != shared or not _sealed(fds):
                 raise RemoteProtocolError("a connection must begin with JOIN")
             peer = agreement.peer
+            renew_keys(sock, sends=False)
             with self._changed:
                 if self._closed or head.op.number < self._epoch:
                     raise RemoteProtocolError("it is of no ring here")

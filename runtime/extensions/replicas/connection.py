@@ -160,7 +160,8 @@ class FleetConnection:
                 return
             except TimeoutError as error:
                 tries = f"; it is tried for {timeout_s:g} s (fleet.join_timeout_s)"
-                if advice := coordinator_advice(self.place.coordinator):
+                access = self.fleet.access
+                if advice := coordinator_advice(self.place.coordinator, access, error.__cause__):
                     tries += f". {advice}"
                 if self.place.rank == 0:
                     note(f"{error}{tries if self.fleet.absent_s else ''}")

@@ -12,7 +12,7 @@ import torch
 from fleet_samples import SECRET, Coordinator, until
 from s3_server import free_port
 
-from ftrain.comms.errors import PeerLostError, UsageError
+from ftrain.comms.errors import PeerLostError, TlsMismatchError, UsageError
 from ftrain.comms.fleet import site_check
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.collectives import all_reduce
@@ -335,6 +335,14 @@ def test_a_site_that_misses_the_coordinator_is_told_the_port():
     assert "open TCP port 7000 there" in coordinator_advice("first.example:7000")
     assert not coordinator_advice("127.0.0.1:7000")
     assert not coordinator_advice("/runs/a:1/fleet/coordinator.json")
+    assert not coordinator_advice("first.example:7000", error=TlsMismatchError())
+
+
+@pytest.mark.parametrize(("host", "is_copied"), [("first.example", True), ("own.example", False)])
+def test_a_site_that_announces_the_first_sites_address_is_told_so(host, is_copied):
+    own = Access(checker_identity(), b"secret", "0.0.0.0", host, 7000)
+    advice = coordinator_advice("first.example:7000", own)
+    assert ("set fleet.host here" in advice, "open TCP" in advice) == (is_copied, not is_copied)
 
 
 def test_only_a_shared_port_outlasts_a_restart():

@@ -7,6 +7,7 @@ import random
 import select
 import socket
 import ssl
+import struct
 import subprocess
 import threading
 import time
@@ -16,20 +17,40 @@ from dataclasses import replace
 
 import pytest
 import torch
+from fleet_samples import SECRET as FLEET_SECRET
+from fleet_samples import Coordinator
 from test_collectives import memory
 
-from ftrain.comms.errors import AuthenticationError, FtrainError, LocalProtocolError, PeerLostError
+from ftrain.comms.errors import (
+    AuthenticationError,
+    FtrainError,
+    LocalProtocolError,
+    PeerLostError,
+    TlsMismatchError,
+)
+from ftrain.comms.fleet import state_fetch
 from ftrain.comms.fleet.access import Access
+from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.peer_listener import PeerListener
 from ftrain.comms.fleet.protocol.ring.ring import Kind
+from ftrain.comms.fleet.protocol.shared_state import BLOCK_BYTES
 from ftrain.comms.fleet.protocol.state_messages import StateAsk
 from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
 from ftrain.comms.fleet.ring.rendezvous import RingRendezvous, RingSettings
 from ftrain.comms.fleet.ring.work import Work
-from ftrain.comms.protocol.handshake import SITE_CHECK, ClientHandshake, Identity, ServerHandshake
+from ftrain.comms.fleet.state_server import StateServer
+from ftrain.comms.fleet.state_snapshot import Snapshot
+from ftrain.comms.protocol.handshake import (
+    PROTOCOL_VERSION,
+    SITE_CHECK,
+    ClientHandshake,
+    Identity,
+    ServerHandshake,
+)
+from ftrain.comms.transport import tls
 from ftrain.comms.transport.addresses import bound_address, listen_tcp, parse_address
 from ftrain.comms.transport.channel_blocking import authenticate
-from ftrain.comms.transport.tls import is_buffered, server_context
+from ftrain.comms.transport.tls import is_buffered, renew_keys, server_context
 
 SECRET = b"s" * 32
 RUN = "a-run-with-a-private-name"
@@ -226,7 +247,8 @@ def test_older_tls_is_refused():
 @pytest.mark.parametrize("server_encrypts", [True, False])
 def test_neither_side_is_talked_out_of_its_setting(server_encrypts):
     with echo(encrypt=server_encrypts) as (target, got), relay(target) as (address, seen):
-        with pytest.raises(AuthenticationError, match=r"give every site the same fleet\.encrypt"):
+        kind = AuthenticationError if server_encrypts else TlsMismatchError
+        with pytest.raises(kind, match=r"give every site the same fleet\.encrypt"):
             access(1, encrypt=not server_encrypts).connect(address, 5)
         assert RUN.encode() not in seen[server_encrypts]  # the side that encrypts said nothing
         assert not got
@@ -238,8 +260,48 @@ def test_a_client_that_encrypts_does_not_answer_a_greeting_in_the_clear():
     with near, far:
         far.sendall(hello)
         handshake = ClientHandshake(access(1).identity, SECRET, os.urandom(32))
-        with pytest.raises(AuthenticationError, match="does not encrypt"):
+        with pytest.raises(TlsMismatchError, match="does not encrypt"):
             authenticate(near, handshake, time.monotonic() + 5, encrypt=True)
+
+
+def refusal(reason):
+    return struct.pack("<6sHBHB", b"ftrain", PROTOCOL_VERSION, 3, 1, reason)
+
+
+@pytest.mark.parametrize("reason", range(9))
+def test_a_refusal_in_the_clear_shows_only_that_the_answer_is_not_encrypted(reason):
+    near, far = socket.socketpair()
+    with near, far:
+        far.sendall(refusal(reason))
+        handshake = ClientHandshake(access(1).identity, SECRET, os.urandom(32))
+        with pytest.raises(TlsMismatchError, match=r"without TLS: .* the same fleet\.encrypt$"):
+            authenticate(near, handshake, time.monotonic() + 5, encrypt=True)
+
+
+def test_a_peer_that_has_not_joined_yet_outlasts_refusals_in_the_clear():
+    refuses = threading.Event()
+    refuses.set()
+
+    def wrap(client, server):
+        if refuses.is_set():
+            client.sendall(refusal(3))  # for the secret
+            while client.recv(1 << 16):
+                pass
+        return client, server
+
+    with ExitStack() as stack:
+        coordinator = Coordinator()
+        stack.callback(coordinator.stop)
+        address, _ = stack.enter_context(relay(coordinator.address, wrap=wrap))
+        fleet = stack.enter_context(closing(Fleet(address, "run", FLEET_SECRET, 0, 1)))
+        cause = None
+        while not isinstance(cause, TlsMismatchError):
+            with pytest.raises(TimeoutError) as waited:
+                fleet.wait_for_view(0.05)
+            cause = waited.value.__cause__
+        assert "the answer came without TLS" in str(waited.value)
+        refuses.clear()
+        assert fleet.wait_for_view(20)
 
 
 def test_another_secret_and_another_service_are_named():
@@ -293,8 +355,23 @@ def encrypted_pair():
         yield near, far
 
 
+@pytest.fixture
+def sessions(monkeypatch):
+    """How much data each TLS session has encrypted."""
+    counts = {}
+    write = ssl.SSLObject.write
+
+    def counting_write(session, data):
+        counts[session] = counts.get(session, 0) + len(data)
+        return write(session, data)
+
+    monkeypatch.setattr(ssl.SSLObject, "write", counting_write)
+    return counts
+
+
+@pytest.mark.parametrize("flight_every_bytes", [None, 16384, 100_003])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_stream_arrives_whole_however_it_is_cut(seed):
+def test_a_stream_arrives_whole_however_it_is_cut(seed, flight_every_bytes, monkeypatch, sessions):
     rng = random.Random(seed)
     data = memoryview(rng.randbytes(6_000_000))
     arrived = memoryview(bytearray(len(data)))
@@ -302,6 +379,10 @@ def test_a_stream_arrives_whole_however_it_is_cut(seed):
     with encrypted_pair() as (near, far):
         near.setblocking(False)
         far.setblocking(False)
+        if flight_every_bytes:
+            monkeypatch.setattr(tls, "_FLIGHT_EVERY_BYTES", flight_every_bytes)
+            renew_keys(near, sends=True)
+            renew_keys(far, sends=False)
         parts = []
         while got < len(data):
             if not parts:
@@ -315,6 +396,50 @@ def test_a_stream_arrives_whole_however_it_is_cut(seed):
             with suppress(BlockingIOError):
                 got += far.recv_into(arrived[got : got + rng.choice((1, 48, 20_000, 2_000_000))])
     assert arrived == data
+    assert (max(sessions.values()) < len(data) // 4) is bool(flight_every_bytes)
+
+
+@pytest.mark.parametrize("connections", [1, 3])
+def test_a_ring_renews_its_keys_within_an_operation(connections, monkeypatch, sessions):
+    monkeypatch.setattr(tls, "_FLIGHT_EVERY_BYTES", 200_001)
+    monkeypatch.setattr(tls, "KEY_BYTES_MAX", 3_000_000)
+    tensors = [torch.randn(5_000_000), torch.randn(5_000_000)]
+    total = tensors[0] + tensors[1]
+    _, errors = summed(tensors, connections)
+    assert errors == [None, None]
+    assert all(torch.equal(tensor, total) for tensor in tensors)
+    assert sum(sessions.values()) > 2 * total.nbytes
+    assert max(sessions.values()) < tls.KEY_BYTES_MAX
+
+
+def test_a_fetch_changes_its_connection_before_the_keys_are_used_up(monkeypatch, sessions):
+    assert state_fetch._BLOCKS_PER_CONNECTION * BLOCK_BYTES < tls.KEY_BYTES_MAX < 390e9 / 2
+    monkeypatch.setattr(state_fetch, "_BLOCKS_PER_CONNECTION", 2)
+    monkeypatch.setattr(tls, "KEY_BYTES_MAX", 4 * BLOCK_BYTES)
+    offered = {"weight": torch.randn(7 * BLOCK_BYTES // 4)}
+    own = {"weight": torch.zeros_like(offered["weight"])}
+    snapshot = Snapshot(offered, 1)
+    fetcher = state_fetch.Fetcher(access(1), 10)
+    with (
+        StateServer(access(0), lambda name: snapshot, 10) as server,
+        relay(server.address) as (address, _),
+    ):
+        fetcher.everything([fetcher.content(address, "state")], "state", Snapshot(own, -1))
+    assert torch.equal(own["weight"], offered["weight"])
+    assert fetcher.faults == []
+    assert 2 * BLOCK_BYTES < max(sessions.values()) < 3 * BLOCK_BYTES
+
+
+@pytest.mark.parametrize("renews", [False, True])
+def test_keys_that_are_not_renewed_end_the_connection_at_their_limit(renews, monkeypatch):
+    monkeypatch.setattr(tls, "_FLIGHT_EVERY_BYTES", 1000)
+    monkeypatch.setattr(tls, "KEY_BYTES_MAX", 4500)
+    with encrypted_pair() as (near, _):  # the other end never answers
+        if renews:
+            renew_keys(near, sends=True)
+        near.sendall(bytes(4500))
+        with pytest.raises(ConnectionError, match="keys have reached their limit"):
+            near.send(b"x")
 
 
 def test_no_call_sends_plaintext():

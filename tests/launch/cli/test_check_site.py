@@ -6,8 +6,10 @@ import os
 import re
 import signal
 import socket
+import ssl
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
@@ -25,6 +27,10 @@ from ftrain.runtime.extensions.replicas.diloco import transfer
 
 SECRET = "0123456789abcdef" * 4
 MIB = 1 << 20
+WITHOUT_TORCH = (
+    "import sys; sys.modules['torch'] = None; from ftrain.launch.cli.commands import main;"
+    " sys.exit(main())"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -42,11 +48,7 @@ def closed_port():
 @contextmanager
 def first_site(*tokens):
     """The command without --join, and the address that it prints.  It can't import torch."""
-    program = (
-        "import sys; sys.modules['torch'] = None; from ftrain.launch.cli.commands import main;"
-        " sys.exit(main())"
-    )
-    command = [sys.executable, "-c", program, "check-site", *tokens]
+    command = [sys.executable, "-c", WITHOUT_TORCH, "check-site", *tokens]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ) as process:
         try:
             yield process, re.search(r"--join (\S+)", process.stdout.readline())[1]
@@ -87,6 +89,27 @@ def test_two_sites_check_each_other(capsys, monkeypatch, closed_port):
         assert (code, "the same FTRAIN_SECRET" in shown) == (1, True), shown
         first.send_signal(signal.SIGINT)
         assert first.wait(30) == 0
+
+
+@pytest.mark.slow
+def test_the_host_whose_settings_forbid_tls_1_3_is_blamed(tmp_path, capsys):
+    policy = tmp_path / "openssl.cnf"
+    policy.write_text(
+        "openssl_conf = init\n[init]\nssl_conf = ssl\n[ssl]\nsystem_default = old\n"
+        "[old]\nMaxProtocol = TLSv1.2\n"
+    )
+    command = [sys.executable, "-c", WITHOUT_TORCH, "check-site"]
+    environment = {**os.environ, "OPENSSL_CONF": str(policy)}
+    own = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    assert own.returncode == 2
+    assert "this host's OpenSSL settings forbid TLS 1.3" in own.stderr
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: context.wrap_socket(listener.accept()[0], server_side=True))
+        assert main(["check-site", "--join", f"127.0.0.1:{listener.getsockname()[1]}"]) == 1
+    assert "the other end refuses TLS 1.3" in capsys.readouterr().out
 
 
 def test_a_first_site_that_is_not_there_fails_the_check(capsys, monkeypatch, closed_port):
