@@ -9,6 +9,8 @@
 #
 # The pods pass the "restricted" Pod Security Standard. RDMA needs locked memory: if `ulimit -l` in a
 # pod is not unlimited, uncomment the three lines that end in "MEMLOCK", which only "privileged" allows.
+# They run the pods as root, which needs DAC_OVERRIDE to write to user 1000's claim. On GH200 and GB200,
+# uncomment them anyway: snapshots need mbind, which the seccomp profile allows only with SYS_NICE.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
@@ -82,7 +84,7 @@ spec:
                         # runAsUser: 0 # only root gets an added capability: MEMLOCK
                         capabilities:
                           drop: [ALL]
-                          # add: [IPC_LOCK] # MEMLOCK
+                          # add: [IPC_LOCK, DAC_OVERRIDE, SYS_NICE] # MEMLOCK
                       volumeMounts:
                         - {name: shared, mountPath: /shared}
                         - {name: shm, mountPath: /dev/shm}

@@ -1,6 +1,9 @@
 """The Kubernetes manifests fit the published schemas."""
 
+import os
 import re
+import shutil
+import subprocess
 
 import pytest
 import yaml
@@ -83,10 +86,24 @@ def test_a_job_outlasts_the_back_off_and_ends_at_a_usage_error(manifest):
 def test_the_commented_lines_give_the_container_rdma(manifest):
     (container,) = manifest()[0]["spec"]["template"]["spec"]["containers"]
     security = container["securityContext"]
-    assert security["capabilities"]["add"] == ["IPC_LOCK"]
+    assert security["capabilities"]["add"] == ["IPC_LOCK", "DAC_OVERRIDE", "SYS_NICE"]
     assert (security["runAsUser"], security["runAsNonRoot"]) == (0, False)
     assert container["resources"]["limits"]["rdma/rdma_shared_device_a"] == "1"
     assert {"name": "NCCL_NET", "value": "IB"} in container["env"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root, setpriv")
+@pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
+def test_root_with_only_those_capabilities_can_write_to_the_users_claim(manifest, tmp_path):
+    pod = manifest()[0]["spec"]["template"]["spec"]
+    owner = pod["securityContext"]
+    os.chown(tmp_path, owner["runAsUser"], owner["runAsGroup"])
+    tmp_path.chmod(0o755)
+    added = pod["containers"][0]["securityContext"]["capabilities"]["add"]
+    capabilities = ",".join(["-all", *(f"+{name.lower()}" for name in added)])
+    container = ["setpriv", f"--regid={owner['runAsGroup']}", "--clear-groups", "--inh-caps=-all"]
+    subprocess.run([*container, f"--bounding-set={capabilities}", "mkdir", tmp_path / "run"])
+    assert (tmp_path / "run").is_dir()
 
 
 def stated(parsed, document):
