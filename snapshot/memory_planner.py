@@ -6,12 +6,14 @@ lowest level on to all nodes, and to later generations.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.host.host_memory import host_memory
+from ftrain.comms.host.process import oom_kills_all
 from ftrain.comms.protocol.messages import MemoryLevel, NodeMemory
 from ftrain.snapshot import memory_text
 from ftrain.snapshot.memory import held_bytes, in_words
@@ -34,6 +36,8 @@ from ftrain.snapshot.store import SlotStore
 
 _NEGLIGIBLE = 0.01  # of the memory: smaller snapshots are never blamed for a shortage
 _FREED_MIN = 0.02  # of what is held: a step down after a kill has to free more
+_NEAR_MARGINS = 2  # with less free memory than this, a node is near its limit
+_NEAR_S = 10.0  # and it counts as near for so long afterwards, because peaks come with each step
 
 
 class MemoryPlanner:
@@ -78,6 +82,8 @@ class MemoryPlanner:
         self._slot_bytes: dict[int, int] = {}  # by rank, as requested
         self._block_bytes: dict[int, int] = {}
         self._told_forbidden = False
+        self._dies_in_oom_kill = oom_kills_all()
+        self._near_until_s = 0.0
 
     # ------------------------------------------------------------ the plan
 
@@ -123,6 +129,7 @@ class MemoryPlanner:
             self._level = group.memory
             self._slot_bytes, self._block_bytes = {}, {}
             self.report = NodeMemory(group.epoch, group.memory)
+            self._near_until_s = 0.0
             self.slots.new_generation()
         elif group.memory < self._level:
             self._level, self._reason = group.memory, ""
@@ -159,8 +166,8 @@ class MemoryPlanner:
     def check(self, *, killed: bool = False) -> int | None:
         """Step down if memory is short, or the kernel has ``killed`` a process for it.
 
-        Returns how much more the job may take before memory is short; None if the snapshots are
-        too small to matter, or have nothing left to give.
+        Returns how much more the job may take before the next check has to act; None if the
+        snapshots are too small to matter, or have nothing left to give.
         """
         if not self.report.may_give_way:
             return None
@@ -170,6 +177,11 @@ class MemoryPlanner:
         if killed or (headroom < 0 and self.slots.is_settled):
             with suppress(OSError):
                 self._give_way(memory.free_bytes // self._host_nodes, killed=killed)
+        if self._dies_in_oom_kill:
+            far_bytes = memory.free_bytes - _NEAR_MARGINS * margin * self._host_nodes
+            with suppress(OSError):
+                self._prepare_for_kill(is_near=far_bytes < 0)
+            headroom = headroom if far_bytes < 0 else far_bytes
         is_over = self._level is MemoryLevel.CHECKPOINTS or self._told_forbidden
         return None if is_over else headroom
 
@@ -224,9 +236,7 @@ class MemoryPlanner:
     def _give_way(self, free_bytes: int, *, killed: bool) -> None:
         room, held = self._room(), held_bytes()
         cause = memory_text.shortage_text(free_bytes, held, room.limit_bytes, killed=killed)
-        # A step down that has not freed its memory yet may be enough.
-        too_much = held if self.report.short else min(held, self.plan.nbytes)
-        less_bytes = int((1 - _FREED_MIN) * too_much)
+        less_bytes = self._less_bytes(held)
         if killed:  # the free memory says nothing about the peak
             room = Room(room.limit_bytes, room.limit_bytes, less_bytes)
         level = plan_memory(self.state, room, self._rules, self._level).level
@@ -239,6 +249,28 @@ class MemoryPlanner:
             self._step_down(level, cause)
             self.report = replace(self.report, short=True, killed=killed or self.report.killed)
             self._apply()
+
+    def _less_bytes(self, held: int) -> int:
+        """The most that a plan may take to count as a step down."""
+        # A step down that has not freed its memory yet may be enough.
+        too_much = held if self.report.short else min(held, self.plan.nbytes)
+        return int((1 - _FREED_MIN) * too_much)
+
+    def _prepare_for_kill(self, *, is_near: bool) -> None:
+        """Report the step down that a kill calls for in advance, because it ends this process."""
+        now_s = time.monotonic()
+        if is_near:
+            self._near_until_s = now_s + _NEAR_S
+        level = self._level
+        if now_s < self._near_until_s and (held := held_bytes()):
+            limit_bytes = host_memory().limit_bytes // self._host_nodes
+            room = Room(limit_bytes, limit_bytes, self._less_bytes(held))
+            level = plan_memory(self.state, room, self._rules, self._level).level
+        is_allowed = self._checkpoints or level > MemoryLevel.CHECKPOINTS
+        after_kill = level if level < self._level and is_allowed else None
+        if after_kill != self.report.after_kill:
+            self.report = replace(self.report, after_kill=after_kill)
+            self._on_change()
 
     def _tell_forbidden(self, cause: str) -> None:
         if not self._told_forbidden:

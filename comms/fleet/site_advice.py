@@ -57,7 +57,7 @@ def coordinator_advice(
     if access is not None and access.from_inside(address) != address:
         return (
             f"This site announces {address} as its own address, so it has looked for the first site"
-            " on this host. If that runs on another host, set fleet.host here to this site's address"
+            " on this host. If that runs elsewhere, set fleet.host here to this site's address"
         )
     return (
         f"If the first site runs, open TCP port {port} there for inbound connections, and check"

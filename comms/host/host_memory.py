@@ -37,7 +37,7 @@ def available_memory_bytes(root: Path = Path("/")) -> int:
 
 
 def host_memory(root: Path = Path("/")) -> HostMemory:
-    """The least that the host, its usable nodes and every enclosing cgroup (v1 or v2) allow.
+    """The least that the host, its usable nodes and every visible cgroup (v1 or v2) allow.
 
     Page cache counts as free, because the kernel gives it back. ``root`` is for tests.
     """
@@ -54,6 +54,17 @@ def host_memory(root: Path = Path("/")) -> HostMemory:
         limit_bytes=min(bound.limit_bytes for bound in bounds),
         free_bytes=max(0, min(bound.free_bytes for bound in bounds)),
     )
+
+
+def may_have_hidden_limit(root: Path = Path("/")) -> bool:
+    """Whether this container has no memory limit, and can't see those of the cgroups above it.
+
+    With cgroup v2, no file shows a limit from outside the cgroup namespace.
+    """
+    is_container = (root / "sys/fs/cgroup/memory.max").exists()  # the real root has no such file
+    directories = cgroup_directories(root, "memory")
+    limits = (_number(directory / name) for directory in directories for name, _ in _LIMITS)
+    return is_container and all(limit is None for limit in limits)
 
 
 def unused_bytes(nodes: MemoryNodes, root: Path = Path("/")) -> int:

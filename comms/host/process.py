@@ -19,7 +19,7 @@ from pathlib import Path
 import ftrain
 from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError
-from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers
+from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, read_text
 
 # What an OSError says when this process, or the system, has no descriptor left.
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
@@ -217,13 +217,22 @@ class OomKills:
 
 def oom_kills(root: Path = Path("/")) -> OomKills:
     """The present counts, to be compared with earlier ones."""
-    own, host = 0, keyed_numbers(root / "proc/vmstat")["oom_kill"]
-    for number, directory in enumerate(cgroup_directories(root, "memory")):
+    own: int | None = None
+    host = keyed_numbers(root / "proc/vmstat")["oom_kill"]
+    for directory in cgroup_directories(root, "memory"):
         for name in ("memory.events", "memory.oom_control"):
-            count = keyed_numbers(directory / name)["oom_kill"]
-            own = count if number == 0 and count else own
-            host = max(host, count)
-    return OomKills(own, host)
+            counts = keyed_numbers(directory / name)
+            # A cgroup without the memory controller has no count, and belongs to the next one's.
+            if own is None and "oom_kill" in counts:
+                own = counts["oom_kill"]
+            host = max(host, counts["oom_kill"])
+    return OomKills(own or 0, host)
+
+
+def oom_kills_all(root: Path = Path("/")) -> bool:
+    """Whether an OOM kill of one process ends its whole cgroup, as Kubernetes asks of cgroup v2."""
+    files = (directory / "memory.oom.group" for directory in cgroup_directories(root, "memory"))
+    return any(read_text(file).strip() == "1" for file in files)
 
 
 def python_command() -> list[str]:

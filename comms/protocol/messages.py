@@ -438,6 +438,8 @@ class NodeMemory:
     may_give_way: bool = False  # the snapshots are large enough to matter to the job
     short: bool = False  # they have given way, because the job needed their memory
     killed: bool = False  # but only after the kernel had killed a process
+    # The node is near its limit, and would not survive an OOM kill: the level to go on with then.
+    after_kill: MemoryLevel | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,9 +18,9 @@ from pathlib import Path
 import ftrain
 from ftrain.checkpoint.storage.files import takes_direct_io
 from ftrain.comms.errors import StateError, UsageError
-from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.host.host_memory import available_memory_bytes, may_have_hidden_limit
 from ftrain.comms.host.numa import memory_nodes
-from ftrain.comms.host.process import become_subreaper
+from ftrain.comms.host.process import become_subreaper, oom_kills_all
 from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.configs.parser.installation import require_hydra
@@ -160,6 +160,7 @@ def _resources() -> Iterator[Finding]:
         f"{memory / _GIB:.1f} GiB available; snapshots take 2 to 6 times the state, at most"
         " snapshot.memory_share_max of it",
     )
+    yield from _container_memory()
     yield from _numa_nodes()
     yield Finding("ok", "cores", f"{len(os.sched_getaffinity(0))}")
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -167,6 +168,21 @@ def _resources() -> Iterator[Finding]:
     yield Finding("note" if low else "ok", "open files", f"{files}" + (" (few)" if low else ""))
     yield _shared_memory(Path("/dev/shm"))
     yield _direct_io(Path.cwd())
+
+
+def _container_memory(root: Path = Path("/")) -> Iterator[Finding]:
+    if may_have_hidden_limit(root):
+        words = (
+            "this container has none, and a limit above it (a pod's or a job's) can't be seen from"
+            " here: if there is one, give the container a limit too"
+        )
+        yield Finding("note", "memory limit", words)
+    if oom_kills_all(root):
+        words = (
+            "ends the whole container, with ftrain and its snapshots (memory.oom.group=1). To lose"
+            " only a rank, set singleProcessOOMKill: true in the kubelet's configuration"
+        )
+        yield Finding("note", "OOM kill", words)
 
 
 def _numa_nodes() -> Iterator[Finding]:

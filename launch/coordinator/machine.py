@@ -13,6 +13,7 @@ from ftrain.launch.coordinator.steering import (
     drain_ticks,
     elastic_policy,
     quarantine_policy,
+    usable_near_limit,
     usable_step_down,
 )
 from ftrain.recovery.protocol.membership.elastic import ElasticSize
@@ -59,6 +60,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         warm_spares=WARM_SPARES.key not in config.launch.disabled_features,
         tick_s=TICK_S,
         stepped_down=usable_step_down(job.state.step_down.stored, config),
+        near_limit=usable_near_limit(hard.near_limit, config),
         sizing=sizing,
         outages=OutagePolicy(
             round(config.launch.outage_timeout_s / TICK_S), config.launch.own_outage_restarts

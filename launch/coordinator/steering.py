@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from ftrain.comms.job import JobSpec
@@ -9,7 +10,7 @@ from ftrain.comms.protocol.messages import MemoryLevel
 from ftrain.configs.schema import DetectionConfig, FtrainConfig
 from ftrain.recovery.protocol.membership.elastic import ElasticPolicy
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
-from ftrain.recovery.protocol.membership.records import StepDown
+from ftrain.recovery.protocol.membership.records import NearLimit, StepDown
 
 TICK_S = 0.05
 _HOUR_S = 3600.0
@@ -59,6 +60,12 @@ def usable_step_down(stored: StepDown | None, config: FtrainConfig) -> StepDown 
     if stored.level is MemoryLevel.CHECKPOINTS and not config.checkpoint.enabled:
         return replace(stored, level=MemoryLevel.NO_PARITY)
     return stored
+
+
+def usable_near_limit(stored: Iterable[NearLimit], config: FtrainConfig) -> tuple[NearLimit, ...]:
+    """An earlier launch's nodes near their limit, with the step downs that this one allows."""
+    found = ((one, usable_step_down(one.step_down, config)) for one in stored)
+    return tuple(replace(one, step_down=usable) for one, usable in found if usable is not None)
 
 
 def _ticks(seconds: float, tick_s: float) -> int:

@@ -186,6 +186,7 @@ def test_memory_is_what_the_tightest_limit_leaves(tmp_path: Path) -> None:
         "job/memory.stat": "anon 1\ninactive_file 100000\n",
         "job/deep/memory.max": "max\n",
         "job/deep/memory.current": "5\n",
+        "job/deep/memory.events": "oom 0\noom_kill 0\n",
         "memory.events": "oom 3\noom_kill 2\n",
     }
     root = host(tmp_path / "v2", available_kb=1000, cgroup="0::/job/deep\n", files=version2)
@@ -209,6 +210,16 @@ def test_memory_is_what_the_tightest_limit_leaves(tmp_path: Path) -> None:
     root = host(tmp_path / "v1", available_kb=1000, cgroup=names, files=version1)
     assert available_memory_bytes(root) == 0
     assert process.oom_kills(root) == process.OomKills(own=4, host=4)
+
+
+def test_a_leaf_without_the_memory_controller_has_its_parents_kills(tmp_path: Path) -> None:
+    files = {
+        "slice/memory.events": "oom_kill 7\n",
+        "slice/unit/memory.events": "oom_kill 2\n",
+        "slice/unit/leaf/cgroup.procs": "",
+    }
+    root = host(tmp_path, available_kb=1, cgroup="0::/slice/unit/leaf\n", files=files)
+    assert process.oom_kills(root) == process.OomKills(own=2, host=7)
 
 
 @pytest.mark.parametrize("version", [1, 2])

@@ -61,6 +61,39 @@ def test_the_job_continues_from_a_checkpoint_of_its_newest_state(seeds):
             raise AssertionError(f"seed {seed}") from error
 
 
+def lose_a_node_near_its_limit(seed):
+    """The kernel kills a whole node that has announced the step down to checkpoints alone."""
+    case = draw_planned(EVENTS.index("swap") + len(EVENTS) * seed)
+    case = replace(case, schedule=replace(case.schedule, faults=()))
+    cluster = _cluster(case, Membership, Elastic)
+    while cluster.now < case.at:
+        _tick(cluster)
+    epoch = cluster.membership.hard.epoch
+    node = cluster.nodes[cluster.membership.members[-1]]
+    node.member.memory_planned(NodeMemory(epoch, after_kill=MemoryLevel.CHECKPOINTS))
+    while not cluster.membership.hard.near_limit:
+        _tick(cluster)
+    cluster._inject(Fault(cluster.now, "node_dies", node.number, ticks=10))
+    while not _has_recovered(cluster, epoch):
+        goes_on = cluster.exit_code is None and cluster.now < case.at + 4 * GRACE_TICKS
+        demand(goes_on, f"no end: {why_not(cluster)}")
+        _tick(cluster)
+    hard = cluster.membership.hard
+    restore = hard.formation.restore
+    demand(not (hard.snapshots or restore.in_memory), f"the memory is kept: {restore}")
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_job_steps_down_after_a_kill_that_nobody_has_seen(seed):
+    lose_a_node_near_its_limit(seed)
+
+
+def test_a_job_that_ignores_such_a_kill_is_caught(monkeypatch):
+    monkeypatch.setattr(step_down, "after_unseen_kills", lambda hard: (hard, ""))
+    with pytest.raises(Violation):
+        lose_a_node_near_its_limit(0)
+
+
 MUTANTS = {
     "nothing is saved first": (MemoryRules, "before_start", lambda self: None),
     "the ranks are never restarted": (MemoryRules, "end_snapshots", lambda self: None),

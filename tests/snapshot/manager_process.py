@@ -60,11 +60,12 @@ def host():
     with open(path) as file:
         return list(map(int, file.read().split()))
 def host_memory():
-    limit, job, _ = host()
+    limit, job, *_ = host()
     return HostMemory(limit, max(0, limit - job - memory.held_bytes()))
 memory.host_memory = memory_planner.host_memory = host_memory
 memory.available_memory_bytes = lambda: host_memory().free_bytes
 memory_watch.oom_kills = lambda: OomKills(host()[2], host()[2])
+memory_planner.oom_kills_all = lambda: bool(host()[3])
 raise SystemExit(manager.main())
 """
 
@@ -86,6 +87,7 @@ class Manager:
         wait: bool = True,
         budget_bytes: float | None = None,
         limit_bytes: int | None = None,
+        oom_kills_all: bool = False,
         **more: Any,
     ) -> None:
         self.directory = directory
@@ -101,6 +103,7 @@ class Manager:
         }
         self.program = ["-m", "ftrain.snapshot.manager"]
         self.limit_bytes = limit_bytes or _AVAILABLE_BYTES
+        self.oom_kills_all = oom_kills_all
         self.report = NodeMemory()
         if budget_bytes or limit_bytes:
             self.program = ["-c", _WITH_FIXED_MEMORY, str(directory / f"host{node}")]
@@ -117,7 +120,7 @@ class Manager:
     def job_takes(self, nbytes: float, kills: int = 0) -> None:
         """The job has this much of the host's memory, and the kernel has killed so often."""
         fresh = self.directory / "host.new"
-        fresh.write_text(f"{self.limit_bytes} {int(nbytes)} {kills}")
+        fresh.write_text(f"{self.limit_bytes} {int(nbytes)} {kills} {self.oom_kills_all:d}")
         fresh.replace(self.directory / f"host{self.node}")
 
     def start(self, *, wait: bool = True) -> None:

@@ -119,6 +119,19 @@ def test_a_kill_costs_one_level_and_nothing_is_freed_before_the_next_generation(
             reaches(manager, MemoryLevel.CHECKPOINTS)
 
 
+def test_where_a_kill_ends_the_manager_it_reports_the_step_down_in_advance(tmp_path):
+    with Manager(tmp_path, **HOST, oom_kills_all=True) as manager:
+        manager.group()
+        with Rank(manager, nbytes=NBYTES) as rank:
+            for step in (1, 2, 3):
+                commit(manager, rank, step)
+            assert manager.report.after_kill is None
+            leave(manager, 5)
+            until(lambda: manager.drain() or manager.report.after_kill is not None)
+            assert manager.report.after_kill is MemoryLevel.LEAN
+            assert (manager.report.level, len(slots_of(manager, 0))) == (MemoryLevel.FULL, 3)
+
+
 def test_small_snapshots_are_not_blamed_for_a_kill(tmp_path):
     with Manager(tmp_path, **HOST) as manager:
         manager.group()

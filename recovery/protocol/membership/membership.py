@@ -66,6 +66,7 @@ from ftrain.recovery.protocol.membership.quarantine import Quarantine, Quarantin
 from ftrain.recovery.protocol.membership.records import (
     EXIT_FAILED,
     MembershipHard,
+    NearLimit,
     StepDown,
     inherit_incident,
 )
@@ -108,7 +109,8 @@ class Membership:
     With ``sizing``, that policy chooses how many of the ``nodes`` each generation has.
     ``launch`` names one ``ftrain launch``: equal in all coordinator processes of it, different in
     every other (the modification time of job.json serves).  Of another launch's ``hard``, only the
-    generation and the newest checkpoint count, with ``skips``, ``rewinds`` and ``stepped_down``.
+    generation and the newest checkpoint count, with ``skips``, ``rewinds``, ``stepped_down`` and
+    ``near_limit``.
     ``now_ticks`` is the time of this process's start, on a clock that they all share.
     With ``drain_ticks`` >= 0, SIGTERM at a node asks for its replacement after that delay.
 
@@ -140,6 +142,7 @@ class Membership:
         warm_spares: bool = False,
         tick_s: float = 0.05,
         stepped_down: StepDown | None = None,
+        near_limit: tuple[NearLimit, ...] = (),
         sizing: SizePolicy | None = None,
         outages: OutagePolicy | None = None,
         stalls: StallPolicy | None = None,
@@ -147,7 +150,7 @@ class Membership:
         state = MembershipHard.of_launch(hard, launch)
         if state is not hard:
             earlier = ReplayState(skips=tuple(sorted(skips)), rewinds=rewinds)
-            state = replace(state, replay=earlier, step_down=stepped_down)
+            state = replace(state, replay=earlier, step_down=stepped_down, near_limit=near_limit)
         self._journal = Journal(state, stored=hard)
         policy = quarantine or QuarantinePolicy()
         roster = Roster(nodes + spares, lease_ticks)

@@ -80,6 +80,15 @@ class StepDown:
     nodes: int
 
 
+@dataclass(frozen=True, slots=True)
+class NearLimit:
+    """An agent whose ranks run near the memory limit, where an OOM kill would end it too."""
+
+    node: int
+    incarnation: int
+    step_down: StepDown  # if it is not heard of again
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MembershipHard:
     """What must survive the coordinator; plain values, JSON-able by msgspec."""
@@ -112,6 +121,7 @@ class MembershipHard:
     snapshots: bool = True  # False: they did not fit in memory, so the ranks write checkpoints
     memory: MemoryLevel = MemoryLevel.FULL  # the lowest of any node
     step_down: StepDown | None = None  # later launches begin with it
+    near_limit: tuple[NearLimit, ...] = ()
     excused_epoch: int = 0  # it had an OOM kill to which snapshots have given way
     stop_cause: str = ""  # a graceful stop was asked for
     giving_up: str = ""  # no restart helps, and why: what memory holds is being saved

@@ -3,6 +3,9 @@
 Each node's snapshot manager decides when to step down (``snapshot/memory_planner.py``).  The lowest
 level goes into the formation, and so to all nodes.  Snapshots end only between two generations,
 once the newest state is in a checkpoint.
+
+Where an OOM kill ends a node's whole container, nobody is left to report it.  So a node says when
+it is near its limit, and the job steps down if that was the last that it heard of the node.
 """
 
 from __future__ import annotations
@@ -10,11 +13,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ftrain.comms.protocol.messages import FailureKind, MemoryLevel, NodeReport, VersionId
+from ftrain.comms.protocol.messages import (
+    FailureKind,
+    MemoryLevel,
+    NodeReport,
+    NodeState,
+    VersionId,
+)
 from ftrain.recovery.protocol.membership.handover import keeping
-from ftrain.recovery.protocol.membership.records import MembershipHard, StepDown
+from ftrain.recovery.protocol.membership.records import MembershipHard, NearLimit, StepDown
 
 _SAME_LIMIT = 1.02  # the kernel keeps a different amount for itself on each host
+_RANKS_RUN = (NodeState.STARTING, NodeState.RUNNING)
 _LEVELS = {
     MemoryLevel.LEAN: "two snapshot slots per rank",
     MemoryLevel.NO_PARITY: "no parity, so a lost node goes back to the newest checkpoint",
@@ -41,6 +51,42 @@ def hear(hard: MembershipHard, report: NodeReport) -> tuple[MembershipHard, str]
     if memory.killed:
         hard = replace(hard, excused_epoch=hard.epoch)
     return hard, memory.warning and f"node {report.node}: {memory.warning}"
+
+
+def follow_near_limit(hard: MembershipHard, report: NodeReport) -> MembershipHard:
+    """Record whether an OOM kill would be the likely cause if this report were the agent's last."""
+    agent = report.node, report.incarnation
+    near = [one for one in hard.near_limit if (one.node, one.incarnation) != agent]
+    level = report.memory.after_kill
+    runs = report.state in _RANKS_RUN and report.memory.epoch == report.epoch
+    # A pod that is deleted or preempted gets SIGTERM, and then perhaps SIGKILL.
+    is_leaving = bool(report.signals or hard.stop_cause)
+    if level is not None and runs and not is_leaving:
+        near.append(NearLimit(*agent, StepDown(level, report.memory_limit_bytes, len(hard.seats))))
+    ordered = tuple(sorted(near, key=lambda one: (one.node, one.incarnation)))
+    return hard if ordered == hard.near_limit else replace(hard, near_limit=ordered)
+
+
+def after_unseen_kills(hard: MembershipHard) -> tuple[MembershipHard, str]:
+    """All present nodes are at rest, so an agent that is still near its limit was killed there.
+
+    Returns the new state, and a warning or "".
+    """
+    if not hard.near_limit:
+        return hard, ""
+    killed = min(hard.near_limit, key=lambda one: one.step_down.level)
+    level = killed.step_down.level
+    hard = replace(hard, near_limit=())
+    if hard.step_down is None or level < hard.step_down.level:
+        hard = replace(hard, step_down=killed.step_down)
+    warning = (
+        f"node {killed.node} ended without warning near its memory limit, probably in an OOM kill "
+        "of its whole container"
+    )
+    if not hard.formations:  # `recall` follows, and knows whether this launch has more memory
+        return hard, warning
+    hard = lowered(hard, level)
+    return hard, f"{warning}, so the job now has {_LEVELS[hard.memory]}"
 
 
 def lowered(hard: MembershipHard, level: MemoryLevel) -> MembershipHard:

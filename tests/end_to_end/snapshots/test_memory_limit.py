@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 from pathlib import Path
 
 import pytest
-from launching import PATIENT, run_launch, wait_for
+from launching import PATIENT, launched, run_launch, wait_for
 
 from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers
 from ftrain.snapshot.protocol.memory_plan import MARGIN
@@ -20,7 +21,7 @@ STATE_BYTES = WIDTH**2 * 12
 STEP_BYTES = 4 * STATE_BYTES  # more than both ranks allocate and free within a step
 FREE_BYTES_MIN = int(MARGIN * LIMIT / 2)  # snapshots must give way well before this
 TRAIN = f"""
-import hashlib, os, pathlib, sys, time
+import hashlib, json, os, pathlib, sys, time
 import torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 import ftrain
@@ -49,6 +50,16 @@ def peak():
     nbytes = host_memory().free_bytes + len(slots) * {STATE_BYTES} - {STATE_BYTES // 2}
     torch.ones(nbytes, dtype=torch.uint8)
 
+def stay_near_limit():
+    "Leave more than the margin free, but less than twice as much, and wait to be killed."
+    held = []
+    while not json.loads(pathlib.Path("run/state/coordinator.json").read_text())["near_limit"]:
+        if (spare := host_memory().free_bytes - {int(1.6 * MARGIN * LIMIT)}) > 0:
+            held.append(torch.ones(max(spare // 2, 4 << 20), dtype=torch.uint8))
+        time.sleep(0.25)
+    pathlib.Path("near").touch()
+    time.sleep(600)
+
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
@@ -68,6 +79,8 @@ for step, _ in session.steps():
         held = leak(until)
         if until != "checkpoints alone":
             del held
+    if step == 4 and rank == 0 and sys.argv[2:] == ["near"]:
+        stay_near_limit()
     if step % 10 == 7 and sys.argv[2:] == ["peak"]:
         peak()
 weights = model.weight.full_tensor().detach().numpy().tobytes()
@@ -172,3 +185,33 @@ def test_an_oom_kill_is_no_restart_and_the_next_launch_has_none(tmp_path, cgroup
     launch, _ = train(tmp_path, "--max-restarts=0", arguments=("20", "peak"), **options)
     assert "an earlier launch ran short of memory" in launch.shown
     assert (launch.events("incident"), launch.events("memory"), cgroup.kills) == ([], [], 1)
+
+
+def with_oom_group(cgroup, folder):
+    """A command prefix under which the cgroup has memory.oom.group=1.  cgroup v1 lacks that file,
+    so there the command gets a private view of /sys/fs/cgroup that has one."""
+    if (file := cgroup.path / "memory.oom.group").exists():
+        file.write_text("1")
+        return cgroup.prefix
+    (folder / "memory").mkdir(parents=True)
+    (folder / "memory.oom.group").write_text("1")
+    mounts = 'mount --bind /sys/fs/cgroup/memory "$0/memory" && mount --rbind "$0" /sys/fs/cgroup'
+    return (*cgroup.prefix, "unshare", "--mount", "sh", "-c", f'{mounts} && exec "$@"', folder)
+
+
+def test_a_launch_steps_down_after_its_whole_container_was_killed(tmp_path, cgroup, undisturbed):
+    options = {"prefix": with_oom_group(cgroup, tmp_path / "view"), "settings": PATIENT}
+    environment = {"OMP_NUM_THREADS": "1"}
+    first = {"arguments": ("12", "near"), "env": environment, **options}
+    with launched(tmp_path, TRAIN, "--nproc-per-node=2", **first) as launch:
+        wait_for((tmp_path / "near").exists, 150)
+        assert "stepping down" not in launch.shown
+        pids = [launch.popen.pid, *launch.processes()]
+        for number in (signal.SIGSTOP, signal.SIGKILL):  # none may see another's end
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
+    launch, weights = train(tmp_path, "--nproc-per-node=2", "--continue", **options)
+    assert "node 0 ended without warning near its memory limit" in launch.shown
+    assert "so this one has two snapshot slots per rank" in launch.shown
+    assert weights == undisturbed

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from locations import ROOT
 
-from ftrain.launch.cli import main
+from ftrain.launch.cli import doctor, main
 from ftrain.launch.cli.reproducibility import find_obstacles
 
 
@@ -22,6 +22,25 @@ def test_this_machine_has_what_is_needed(
     assert "missing" not in shown
     for word in ("memfd", "pidfd", "private interfaces", "memory", "train.py:2"):
         assert word in shown
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "files", "notes"),
+    [
+        ("/", {"memory.max": "1000", "memory.oom.group": "1"}, ["OOM kill"]),
+        ("/", {"memory.max": "1000", "memory.oom.group": "0"}, []),
+        ("/", {"memory.max": "max", "memory.oom.group": "1"}, ["memory limit", "OOM kill"]),
+        ("/job/task", {"job/memory.oom.group": "1", "job/task/memory.max": "max"}, ["OOM kill"]),
+        ("/job", {"job/memory.max": "max"}, []),  # a host, where every limit is visible
+    ],
+)
+def test_a_containers_hidden_limit_and_group_kill_are_named(tmp_path, cgroup, files, notes):
+    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (contents | {"proc/self/cgroup": f"0::{cgroup}"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    found = [(one.state, one.subject) for one in doctor._container_memory(tmp_path)]
+    assert found == [("note", subject) for subject in notes]
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from coordinated_job import STOPPED, Job, running
+from coordinated_job import DONE, IDLE, STOPPED, Job, running
 
 from ftrain.comms.protocol.messages import (
     Held,
     MemoryLevel,
+    NodeGone,
     NodeMemory,
     Order,
     ProtectionCost,
@@ -18,10 +19,10 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
 from ftrain.launch.coordinator.state import StepDownStore
-from ftrain.launch.coordinator.steering import usable_step_down
+from ftrain.launch.coordinator.steering import usable_near_limit, usable_step_down
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
-from ftrain.recovery.protocol.membership.records import StepDown
+from ftrain.recovery.protocol.membership.records import NearLimit, StepDown
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 LEAN, NO_PARITY, NONE = MemoryLevel.LEAN, MemoryLevel.NO_PARITY, MemoryLevel.CHECKPOINTS
@@ -136,6 +137,66 @@ def test_a_later_launch_begins_at_the_level_unless_it_has_more_memory(limit, nod
     assert (job.disk.memory, job.disk.step_down, len(warnings(job))) == expected
 
 
+def near(epoch, level=NO_PARITY):
+    return {"memory": NodeMemory(epoch, LEAN, after_kill=level), "memory_limit_bytes": 1000}
+
+
+def next_launch(job, limit=1000, incarnations=(2, 2)):
+    job.options["near_limit"] = job.disk.near_limit
+    job.start("second")
+    for node, incarnation in enumerate(incarnations):
+        state = {"state": IDLE, "memory": NodeMemory(), "signals": ()}
+        job.say(node, incarnation=incarnation, memory_limit_bytes=limit, **state)
+
+
+@pytest.mark.parametrize(("limit", "level"), [(1000, NO_PARITY), (1100, MemoryLevel.FULL)])
+def test_a_launch_whose_predecessor_was_killed_near_the_same_limit_steps_down(limit, level):
+    job, epoch = running()
+    job.say(0, **near(epoch))
+    assert (job.disk.memory, job.disk.step_down) == (LEAN, None)
+    next_launch(job, limit)
+    assert (job.machine.phase, job.disk.memory, job.disk.near_limit) == (Phase.FORMING, level, ())
+    assert job.disk.step_down == (StepDown(level, 1000, 2) if limit == 1000 else None)
+    assert "node 0 ended without warning near its memory limit" in warnings(job)[0]
+
+
+@pytest.mark.parametrize(
+    "last_words",
+    [
+        {"memory": NodeMemory(1, LEAN)},
+        {"signals": ("SIGTERM",)},
+        {"state": STOPPED},
+        {"state": DONE},
+    ],
+    ids=["far_again", "deleted", "ranks_stopped", "finished"],
+)
+def test_no_other_end_of_the_predecessor_is_taken_for_a_kill(last_words):
+    job, epoch = running(drain_ticks=3)
+    job.say(0, **near(epoch))
+    job.say(0, **last_words)
+    next_launch(job)
+    assert (job.machine.phase, job.disk.memory) == (Phase.FORMING, MemoryLevel.FULL)
+    assert (job.disk.step_down, warnings(job)) == (None, [])
+
+
+def test_a_node_near_its_limit_that_outlives_the_coordinators_host_was_not_killed():
+    job, epoch = running()
+    job.say(1, **near(epoch))
+    next_launch(job, incarnations=(2, 1))
+    assert (job.machine.phase, job.disk.step_down) == (Phase.FORMING, None)
+
+
+@pytest.mark.parametrize(("near_node", "level"), [(1, NO_PARITY), (0, LEAN)])
+def test_a_running_job_steps_down_if_the_node_that_it_has_lost_was_near(near_node, level):
+    job, epoch = running(spares=1)
+    job.say(2, epoch=epoch)
+    job.say(near_node, **near(epoch))
+    job.give(NodeGone(1, 1, "SIGKILL"))
+    job.say(0, state=STOPPED)
+    assert (job.machine.members, job.disk.memory) == ((0, 2), level)
+    assert any("so the job now has no parity" in one for one in warnings(job)) is (near_node == 1)
+
+
 def test_a_stored_step_down_obeys_new_settings(tmp_path):
     StepDownStore(tmp_path).save(known := StepDown(NONE, 1000, 2))
     stored = StepDownStore(tmp_path).stored
@@ -144,6 +205,8 @@ def test_a_stored_step_down_obeys_new_settings(tmp_path):
     assert usable_step_down(stored, off).level is NO_PARITY
     never = FtrainConfig(snapshot=SnapshotConfig(lean="never"))
     assert usable_step_down(replace(known, level=LEAN), never) is None
+    nodes = NearLimit(0, 1, replace(known, level=LEAN)), NearLimit(1, 1, known)
+    assert usable_near_limit(nodes, never) == nodes[1:]
     StepDownStore(tmp_path).save(None)
     assert list(tmp_path.iterdir()) == []
 

@@ -36,6 +36,7 @@ class MemoryRules:
         """Follow a node's level.  If the job has just lost its parity, checkpoint at once."""
         journal = self._journal
         before = journal.hard.memory
+        journal.hard = step_down.follow_near_limit(journal.hard, report)
         journal.hard, warning = step_down.hear(journal.hard, report)
         if warning:
             journal.say("warning", warning)
@@ -62,8 +63,13 @@ class MemoryRules:
         return Restart(Trouble(nodes=((node, why),)), f"node {node} {why}")
 
     def before_start(self) -> Decision | None:
-        """Save the newest snapshot before the first generation without snapshots frees it."""
-        if not step_down.ends_snapshots(self._journal.hard):
+        """Step down for nodes that were killed near their limit.  Save the newest snapshot before
+        the first generation without snapshots frees it."""
+        journal = self._journal
+        journal.hard, warning = step_down.after_unseen_kills(journal.hard)
+        if warning:
+            journal.say("warning", warning)
+        if not step_down.ends_snapshots(journal.hard):
             return None
         return self._handovers.try_to_save()
 
