@@ -32,9 +32,14 @@ LONG_WORK = {
     "in every 20th step, on one rank": (
         """
 for step, batch in session.steps():
+    if step == 60:
+        open("went on", "w").close()
     train(batch)
     if step % 20 == 19 and os.environ.get("RANK") == "0":
         with session.phase("evaluate"):
+            # If the stop found rank 1 still before step 60, it would snapshot that boundary too.
+            while step == 59 and not os.path.exists("went on"):
+                time.sleep(0.01)
             evaluate(step == 59)
 """,
         59,

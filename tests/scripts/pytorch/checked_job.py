@@ -21,7 +21,7 @@ from ftrain.comms.environment import launch_context
 from ftrain.runtime.step.generation import Generation
 
 RESTORE = {
-    "random": "ftrain.runtime.step.lifecycle.set_random_state",
+    "random": "ftrain.runtime.state.run_state.set_random_state",
     "data": "ftrain.runtime.state.data.position.LoaderPosition.load",
 }
 
