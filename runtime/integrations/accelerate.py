@@ -74,11 +74,10 @@ class _PreparedPosition(WrappedPosition):
 
     def set_up_digests(self) -> dict[str, int]:
         """Accelerate gives some generators rank 0's state in each epoch, however they began."""
-        kinds = getattr(self.data, "rng_types", None) or ()
-        shared = (
-            self._parts.names_of(self.data.synchronized_generator) if "generator" in kinds else []
-        )
-        return super().set_up_digests() | dict.fromkeys(shared, 0)
+        digests = super().set_up_digests()
+        if "generator" in (getattr(self.data, "rng_types", None) or ()):
+            digests |= dict.fromkeys(self._parts.names_of(self.data.synchronized_generator), 0)
+        return digests
 
     def global_batch(self, groups: int) -> int:
         if groups == self._world_size:

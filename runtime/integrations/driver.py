@@ -421,9 +421,8 @@ class StepDriver:
         rewind, self._rewind = self._rewind, None
         complete = self.complete
         seeding = self.lifecycle.run.seeding
-        seeding.observe(
-            self.lifecycle.skips.source()
-        )  # now, since a hook may have seeded the ranks
+        # A hook may have seeded the ranks, which the rewind undoes.
+        seeding.observe(self.lifecycle.skips.source())
         if not rewind.undo():
             self.lifecycle.warn(
                 "a hook at the start of training or of an epoch wrote to parameters or optimizer "
