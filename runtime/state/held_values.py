@@ -6,7 +6,6 @@ process that rolls back in place still has the old one, which therefore has to s
 
 from __future__ import annotations
 
-import random
 from argparse import Namespace
 from collections import deque
 from types import SimpleNamespace
@@ -16,6 +15,7 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.value_types import attributes_of, class_kind, set_attributes
+from ftrain.runtime.state.random_state import GENERATORS, generator_state, set_generator_state
 
 
 class HeldValue:
@@ -80,12 +80,8 @@ def _copy_leaf(live: Any, saved: Any) -> bool:
             live.detach().copy_(saved)
     elif isinstance(live, np.ndarray) and live.flags.writeable and live.shape == saved.shape:
         np.copyto(live, saved)
-    elif isinstance(live, random.Random):
-        live.setstate(saved.getstate())
-    elif isinstance(live, torch.Generator | np.random.RandomState):
-        live.set_state(saved.get_state())
-    elif isinstance(live, np.random.Generator):
-        live.bit_generator.state = saved.bit_generator.state
+    elif isinstance(live, GENERATORS):
+        set_generator_state(live, generator_state(saved))
     else:
         return False
     return True

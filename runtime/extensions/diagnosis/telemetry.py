@@ -203,8 +203,13 @@ class RankTelemetry:
     def _add_digests(self) -> None:
         while self._digests and self._digests[0][0].arrived.query():
             started, collectives, updates = self._digests.popleft()
-            digest = replace(started.result(), collectives=collectives, updates=updates)
-            self._tables.add_digest(replace(digest, unequal_random=self.unequal_random()))
+            digest = replace(
+                started.result(),
+                collectives=collectives,
+                updates=updates,
+                unequal_random=self.unequal_random(),
+            )
+            self._tables.add_digest(digest)
 
     def begin_step(self, batch: Any) -> None:
         """The step has its batch."""

@@ -91,10 +91,6 @@ class WrappedPosition(DataPosition):
         """See :meth:`DataPosition.group_batch`."""
         return self._batch_size * self._world_size
 
-    def global_batch(self, groups: int) -> int:
-        """See :meth:`DataPosition.global_batch`."""
-        return self._batch_size * min(groups, self._world_size)
-
     def regroup(self, seeds: Mapping[str, int]) -> None:
         """See :meth:`DataPosition.regroup`."""
         super().regroup(seeds)

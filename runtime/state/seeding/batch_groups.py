@@ -22,7 +22,7 @@ class BatchGroup(msgspec.Struct, frozen=True):
 
     @property
     def kind(self) -> tuple[int, int]:
-        """The kind of layout, which is equal on all ranks and does not change with their number."""
+        """The kind of layout, equal on all ranks.  While it stays, each rank keeps its role."""
         return self.size, self.stride
 
 

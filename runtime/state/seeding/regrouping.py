@@ -56,13 +56,28 @@ class _Offer(msgspec.Struct, frozen=True):
 class Regrouping:
     """What a restore has found, if the ranks or the layout may have changed.
 
-    ``saved``: this rank's share of the saved ranks.  ``distribute`` takes this rank's value, and
-    returns its part of what a function makes of all ranks' values.
+    ``distribute`` takes this rank's value, and returns its part of what a function makes of all
+    ranks' values.
     """
 
-    saved: Sequence[Rank]
+    restored: Rank  # the saved rank whose state this rank has got
+    saved: Sequence[Rank]  # this rank's share of all saved ranks
+    saved_size: int
+    step: int
     splits_columns: bool
     distribute: Callable[[bytes, _Decider], bytes]
+
+    @classmethod
+    def of(
+        cls,
+        small: Mapping[str, Any],
+        saved: Sequence[Rank],
+        splits_columns: bool,
+        distribute: Callable[[bytes, _Decider], bytes],
+    ) -> Regrouping:
+        """The regrouping for a rank that has restored ``small``."""
+        size, step = small["world"][1], small["step"]
+        return cls(saved_rank(small), saved, size, step, splits_columns, distribute)
 
 
 @dataclass(slots=True)
@@ -97,10 +112,9 @@ def splits_columns(places: Iterable[Placement]) -> bool:
 def saved_rank(small: Mapping[str, Any], places: Iterable[Placement] = ()) -> Rank:
     """The digests of a saved rank's generators; ``places``: of the tensors that it saved."""
     record = record_of(small)
-    values = {f"session.state[{key!r}]": one for key, one in small.get("session.state", {}).items()}
-    values |= small.get("kept", {})
+    held = _held_generators(small.get("session.state", {}), small.get("kept", {}))
     states = saved_digests(small["data"])
-    states |= _digests(small["random"], small.get("epoch_random"), _generators_in(values))
+    states |= _digests(small["random"], small.get("epoch_random"), held)
     return Rank(
         small["world"][0],
         record.group if record else None,
@@ -120,10 +134,6 @@ class Seeding:
         self._user = user
         self._observed = False
         self._regrouping: Regrouping | None = None  # until the loop starts
-        self._saved = Rank(0, None, {}, {})  # whose state this rank has restored
-        self._saved_size = 0
-        self._step = 0
-        self._data_done = False
 
     @property
     def is_pending(self) -> bool:
@@ -142,11 +152,6 @@ class Seeding:
         if (record := record_of(small)) is not None:
             differs = record.differs_in_group and self._regrouping is None
             self.update(patterns=record.patterns, differs_in_group=differs)
-        if self._regrouping is not None:
-            self._saved = saved_rank(small)
-            self._saved_size = small["world"][1]
-            self._step = small["step"]
-            self._data_done = False
 
     def cancel(self) -> None:
         """All ranks have replaced the restored state by that of another replica group."""
@@ -163,27 +168,30 @@ class Seeding:
 
     def regroup_data(self, position: DataPosition) -> None:
         """On all ranks, before ``position`` replays its epoch: regroup the data's generators."""
-        if self._regrouping is None or self._data_done:
+        if self._regrouping is None or self.change is not None:  # a trainer has called it already
             return
-        self._data_done = True
-        if (decision := self._decide(position.restored_digests())) is not None:
-            position.regroup(decision.seeds)
-            self.change = Change(at_time(NOW, decision.alike), position.epoch)
+        decision = self._decide(position.restored_digests())
+        if decision is None:
+            self._regrouping = None
+            return
+        position.regroup(decision.seeds)
+        self.change = Change(at_time(NOW, decision.alike), position.epoch)
+        if is_on(RESIZE_CHECK):
             with contained(RESIZE_CHECK):
-                self.change.samples = position.epoch_samples() if is_on(RESIZE_CHECK) else b""
+                self.change.samples = position.epoch_samples()
 
     def regroup(self, now: _Random, at_epoch: _Random | None) -> tuple[_Random, _Random | None]:
-        """On all ranks: the restored states of the global generators, regrouped.
+        """On all ranks, after :meth:`regroup_data`: the global generators' states, regrouped.
 
         The generators that the script keeps are regrouped in place.
         """
         if self._regrouping is None:
             return now, at_epoch
-        held = self._held_generators()
+        held = _held_generators(self._user, KEPT.values())
         decision = self._decide(_digests(now, at_epoch, held))
         self._regrouping = None
-        if decision is None or self.change is None:
-            return now, at_epoch
+        assert decision is not None
+        assert self.change is not None
         self.change.alike |= at_time(NOW, decision.alike)
         seeds = at_time(NOW, decision.seeds)
         for name in held.keys() & seeds.keys():
@@ -199,27 +207,23 @@ class Seeding:
 
     def live_digests(self, position: DataPosition) -> dict[str, int]:
         """The digests of all of this rank's generators, by name."""
-        held = {name: generator_digest(one) for name, one in self._held_generators().items()}
-        return random_digests(random_state()) | position.generator_digests() | held
-
-    def _held_generators(self) -> dict[str, Any]:
-        values = {f"session.state[{key!r}]": one for key, one in self._user.items()}
-        return _generators_in(values | KEPT.values())
+        held = _held_generators(self._user, KEPT.values())
+        return at_time(NOW, _digests(random_state(), None, held)) | position.generator_digests()
 
     def _decide(self, states: dict[str, int]) -> Decision | None:
         """Meet the other ranks; None if the ranks and the layout turn out to be the same."""
         regrouping, record = self._regrouping, self.record
         assert regrouping is not None
-        source = self._saved.source
+        source = regrouping.restored.source
         own = Rank(source, record.group, record.set_up, states, regrouping.splits_columns)
         # A trainer's data is inside its own state, so only the rank that has restored it knows it.
-        saved = [*regrouping.saved, replace(self._saved, states=states)]
+        saved = [*regrouping.saved, replace(regrouping.restored, states=states)]
 
         def decide_for_all(values: list[bytes]) -> list[bytes]:
             offers = [msgspec.msgpack.decode(value, type=_Offer) for value in values]
             ranks = [offer.own for offer in offers]
             old = _merged(one for offer in offers for one in offer.saved)
-            decisions = decide(ranks, old, self._saved_size, record.patterns, self._step)
+            decisions = decide(ranks, old, regrouping.saved_size, record.patterns, regrouping.step)
             return list(map(msgspec.msgpack.encode, decisions))
 
         reply = regrouping.distribute(msgspec.msgpack.encode(_Offer(own, saved)), decide_for_all)
@@ -239,7 +243,9 @@ def _merged(descriptions: Iterable[Rank]) -> list[Rank]:
     return [found[source] for source in sorted(found)]
 
 
-def _generators_in(values: Mapping[str, Any]) -> dict[str, Any]:
+def _held_generators(user: Mapping[str, Any], kept: Mapping[str, Any]) -> dict[str, Any]:
+    """The generators among the values of ``session.state`` and ``ftrain.keep``, by name."""
+    values = {f"session.state[{key!r}]": one for key, one in user.items()} | dict(kept)
     return {name: value for name, value in values.items() if is_generator(value)}
 
 

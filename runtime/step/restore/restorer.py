@@ -543,7 +543,8 @@ def _add_saved_ranks(
         positions.append({key: other[key] for key in ("data", "dataset", "world") if key in other})
     restoration.own = own
     splits = splits_columns(one.place for one in state.layout().tensors)
-    small[REGROUPING] = Regrouping(generators, splits, partial(progress.barrier.distribute, rank))
+    distribute = partial(progress.barrier.distribute, rank)
+    small[REGROUPING] = Regrouping.of(small, generators, splits, distribute)
     if resized:
         positions = positions if may_be_split(small) else []
         advance = partial(progress.advance, 1)

@@ -58,7 +58,9 @@ class Rank:
             if regrouping.may_regroup(small, run.training.batch_group, world_size):
                 share = map(decode_tree, saved[self.number :: world_size])
                 others = list(map(regrouping.saved_rank, share))
-                small[regrouping.REGROUPING] = regrouping.Regrouping(others, False, distribute)
+                small[regrouping.REGROUPING] = regrouping.Regrouping.of(
+                    small, others, False, distribute
+                )
             run.load(small, lambda text: None)
         run.seeding.observe(run.data)
         if saved:
