@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations import next_steps, trainer_work
@@ -94,7 +93,9 @@ class TitanAdapter:
         self._lifecycle = lifecycle = driven(session)
         # A step ends early only if the data runs out, and the default loader repeats its data.
         repeats = getattr(getattr(self._trainer.config, "dataloader", None), "repeat", False)
-        lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: not repeats)
+        lifecycle.loop.configure(
+            on_snapshot=self._write_metrics, may_end_late=lambda: not repeats, enters_skips=True
+        )
         lifecycle.skips.batches_of = lambda step: self._microbatches
         if lifecycle.run.random is None:  # a new run, or imported weights
             lifecycle.start_counting_at(engine.state_dict()["step"])
@@ -166,8 +167,6 @@ class TitanAdapter:
         if self._step_done:
             self._step_done = False
             lifecycle.end_step()
-            if lifecycle.generation.page[Word.KEPT_STEP] == lifecycle.run.step:
-                self._write_metrics()  # a restart from this snapshot would not repeat the step
         lifecycle.abandon_step()
 
     def _write_metrics(self) -> None:

@@ -22,6 +22,7 @@ class LoopSettings:
         """The loop was left, so its callbacks no longer apply."""
         self.on_stop: Callable[[], None] | None = None
         self.on_update: Callable[[], None] = lambda: None
+        self.on_snapshot: Callable[[], None] = lambda: None
         self.may_end_late: Callable[[], bool] = unknown_loop
 
     def configure(
@@ -29,6 +30,7 @@ class LoopSettings:
         *,
         on_stop: Callable[[], None] | None = None,
         on_update: Callable[[], None] | None = None,
+        on_snapshot: Callable[[], None] | None = None,
         may_end_late: Callable[[], bool] | None = None,
         enters_skips: bool = False,
         overlap_closures: bool = False,
@@ -38,12 +40,14 @@ class LoopSettings:
         Args:
             on_stop: called after a graceful stop.  It may raise, also inside ``optimizer.step()``.
             on_update: called before an optimizer of a step writes.
+            on_snapshot: called before a snapshot may start.  No restart from it repeats the step.
             may_end_late: whether the loop may run on from a boundary, and end before an update.
             enters_skips: the loop passes over a skipped step's batches itself.
             overlap_closures: the loop runs forward and backward in ``step(closure=…)``.
         """
         self.on_stop = on_stop or self.on_stop
         self.on_update = on_update or self.on_update
+        self.on_snapshot = on_snapshot or self.on_snapshot
         self.may_end_late = may_end_late or self.may_end_late
         self.enters_skips |= enters_skips
         self.overlap_closures |= overlap_closures

@@ -157,6 +157,7 @@ class SnapshotTaker:
         # Given the step time, the backend takes fewer snapshots of state that other groups hold.
         copied = self._strategy.has_live_copy and self._status.steps_done > 1
         step_s = self._generation.records.median_s if copied else 0.0
+        self._loop.on_snapshot()
         if self._generation.snapshot(boundary, last=last, step_s=step_s):
             self.boundaries.captured()
 
@@ -299,6 +300,7 @@ class SnapshotTaker:
         if not self._is_intact(pending):
             return
         pending = self._run.followed(pending)
+        self._loop.on_snapshot()
         if captured:
             self._generation.write_if_asked(pending, last=True)
         else:

@@ -21,6 +21,8 @@ from torchtitan.models.qwen3 import flavors
 from torchtitan.observability.metrics import MetricsProcessor
 from torchtitan.trainer import Trainer
 
+from ftrain.comms.monitoring.telemetry import Word
+
 STEPS, DIM, VOCABULARY, CONTEXT = 6, 16, 32, 16
 OLD = metadata.version("torchtitan").startswith("0.4.")  # 0.5 has moved and renamed settings
 GRAPH = "cuda_graph" if OLD else "accelerator_graph"
@@ -108,7 +110,27 @@ def pipeline():
     config = _recipe(layers=2, pipeline_parallel_degree=2, **schedule)
     config.training.steps += 1
     config.validator.freq = 4  # at the kill, it would make 0.5 write the metrics that it holds back
+    if not OLD:
+        _require_metrics_before_snapshot()
     return config
+
+
+def _lifecycles():
+    """ftrain's state of the loop; there is none under torchrun."""
+    return [one for one in gc.get_objects() if type(one).__name__ == "StepLifecycle"]
+
+
+def _require_metrics_before_snapshot():
+    """Otherwise a kill between the two loses a row, which only some runs would show."""
+    flush = MetricsProcessor.flush
+
+    def check_and_flush(self):
+        if self._pending is not None and self._pending.step == STEPS:
+            for lifecycle in _lifecycles():
+                assert lifecycle.generation.page[Word.KEPT_STEP] < STEPS
+        flush(self)
+
+    MetricsProcessor.flush = check_and_flush
 
 
 def cuda_graphs():
@@ -127,7 +149,7 @@ def cuda_graphs_until_stopped():
 
     def wait_and_log(self, step, *arguments, **named):
         if step == 2:
-            (lifecycle,) = (o for o in gc.get_objects() if type(o).__name__ == "StepLifecycle")
+            (lifecycle,) = _lifecycles()
             Path("waiting").touch()
             while not lifecycle.stopping:
                 time.sleep(0.02)

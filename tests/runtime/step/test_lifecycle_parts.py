@@ -96,6 +96,17 @@ def test_only_a_boundary_that_is_due_is_described():
     assert one.taker.has_unsaved_update
 
 
+def test_the_loop_hears_of_each_snapshot_before_it_starts():
+    one = Snapshots(due=[12])
+    heard = []
+    one.loop.configure(on_snapshot=lambda: heard.append((one.run.step, list(one.saved))))
+    for _ in range(4):
+        one.step()
+    one.taker.keep_last()
+    assert one.saved == [12, 14]
+    assert heard == [(12, []), (14, [12])]
+
+
 def test_the_last_boundary_is_saved_once():
     one = Snapshots()
     one.step()
