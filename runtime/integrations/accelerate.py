@@ -15,13 +15,13 @@ from ftrain.comms.errors import SessionError
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.base.patching.catalog import ACCELERATE_NAMING
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.experiment.outputs import CLOCK_SKEW_S
 from ftrain.runtime.integrations.versions import require_version
 from ftrain.runtime.state.data.parts import has_state
 from ftrain.runtime.state.data.workers import replaced
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 
 _DISTRIBUTED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP", "DEEPSPEED")
-_CLOCK_SKEW_S = 2.0
 _naming = Patches(ACCELERATE_NAMING)
 
 
@@ -140,7 +140,7 @@ def _next_number(folder: Path, first: int, began_s: float) -> int:
         if (found := re.fullmatch(r"checkpoint_(\d+)", path.name)) and int(found[1]) >= first:
             with suppress(FileNotFoundError):
                 written_s[int(found[1])] = path.stat().st_mtime
-    if not written_s or min(written_s.values()) < began_s - _CLOCK_SKEW_S:
+    if not written_s or min(written_s.values()) < began_s - CLOCK_SKEW_S:
         return first
     return max(written_s) + 1
 

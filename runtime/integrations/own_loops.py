@@ -10,7 +10,7 @@ import dis
 import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -18,6 +18,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.base.notices import notice
+from ftrain.runtime.state.kept_objects import code_in
 
 # An object, and the methods through which its framework gets to the loop, outermost first.
 Route = tuple[object, Sequence[str]]
@@ -111,7 +112,7 @@ def _enclosed(function: FunctionType) -> dict[str, Any]:
 def _continues(function: FunctionType, methods: Sequence[str]) -> bool:
     """Whether it may call the inherited ``methods[0]``, or one of the methods below that."""
     known = function.__globals__ | _enclosed(function)
-    for code in _codes(function.__code__):
+    for code in code_in(function.__code__):
         if not set(methods[1:]).isdisjoint(code.co_names):
             return True
         # `model.train()` has the same name, so look at whose method it is.
@@ -124,10 +125,3 @@ def _continues(function: FunctionType, methods: Sequence[str]) -> bool:
             if of_class or (of_super and "super" in code.co_names):
                 return True
     return False
-
-
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _codes(inner)

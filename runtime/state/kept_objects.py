@@ -111,11 +111,16 @@ def functions_of(member: Any) -> list[FunctionType]:
     return [one for one in found if type(one) is FunctionType]
 
 
+def code_in(code: CodeType) -> Iterator[CodeType]:
+    """``code``, and that of the functions, classes and comprehensions inside it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from code_in(constant)
+
+
 def _codes(member: Any) -> list[CodeType]:
-    found = [one.__code__ for one in functions_of(member)]
-    for code in found:
-        found += [one for one in code.co_consts if isinstance(one, CodeType)]
-    return found
+    return [code for one in functions_of(member) for code in code_in(one.__code__)]
 
 
 def _is_record(kind: type) -> bool:

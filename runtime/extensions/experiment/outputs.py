@@ -20,9 +20,9 @@ import xxhash
 from ftrain.comms.files.atomic_file import write_atomically
 
 FILE = "outputs.json"
+CLOCK_SKEW_S = 2.0  # between a file's time stamp and the start of the run that wrote it
 _ENTRIES_MAX = 256
 _SAMPLE_BYTES = 1024
-_CLOCK_SKEW_S = 2.0
 _CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")
 _WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp", ".npz", ".pkl", ".tar")
 _NO_RESULT = re.compile(
@@ -63,7 +63,7 @@ class Output(msgspec.Struct):
                         found[one.name] = True
                     elif is_shared or _NO_RESULT.fullmatch(one.name):
                         continue
-                    elif one.name in self.entries or one.stat().st_mtime > began_s - _CLOCK_SKEW_S:
+                    elif one.name in self.entries or one.stat().st_mtime > began_s - CLOCK_SKEW_S:
                         found[one.name] = False
         names = sorted(filter(str.isprintable, found))[:_ENTRIES_MAX]
         self.entries = {n: _digest(f"{self.folder}/{n}") if found[n] else "" for n in names}

@@ -28,6 +28,7 @@ import xxhash
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.comms.errors import StateError
 from ftrain.comms.host.source_files import is_own_file
+from ftrain.runtime.state.kept_objects import code_in
 
 _NUMBERS = frozenset({type(None), bool, int, float, complex})
 _PATH_CHARACTERS_MAX = 4096
@@ -153,7 +154,7 @@ def hidden_readers(value: Any) -> set[str]:
     if isinstance(value, types.FunctionType) and is_own_file(value.__code__.co_filename):
         imported = (
             one.argval.partition(".")[0]
-            for code in _code_in(value.__code__)
+            for code in code_in(value.__code__)
             for one in dis.get_instructions(code)
             if one.opname == "IMPORT_NAME"
         )
@@ -265,14 +266,7 @@ def _named(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
 
 
 def _names_in(code: types.CodeType) -> Iterator[str]:
-    return (name for one in _code_in(code) for name in one.co_names)
-
-
-def _code_in(code: types.CodeType) -> Iterator[types.CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _code_in(constant)
+    return (name for one in code_in(code) for name in one.co_names)
 
 
 def _class_parts(kind: type) -> list[object]:
