@@ -20,4 +20,5 @@ Groups:
 - ``events/``, ``metrics/``, ``notify/``: the event log, the Prometheus endpoint, notifications.
 - ``fleet/``, ``diloco/``: replica groups, and how they synchronise under DiLoCo.
 - ``store/``: where the coordinator keeps its state for a successor, such as in etcd.
+- ``spot/``: whether the machines are preemptible, and which cloud announces their end.
 """

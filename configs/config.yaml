@@ -14,5 +14,6 @@ defaults:
   - fleet: default
   - diloco: default
   - store: default
+  - spot: "off"
 
 seed: 0

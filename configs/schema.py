@@ -27,6 +27,9 @@ OPTIONAL_FEATURES = (
     *("unsaved_values", "warm_spares", "worker_signals"),
 )
 
+# The choices of spot.cloud, with the usual time from a preemption notice to the machine's end.
+SPOT_NOTICE_S = {"off": 0.0, "ec2": 120.0, "google": 30.0, "azure": 30.0, "other": 0.0}
+
 
 def public_name(name: str) -> str:
     """What the manual calls a stored key or fault kind."""
@@ -394,6 +397,24 @@ class StoreConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SpotConfig:
+    """``spot``: preemptible machines, and the cloud whose notices are polled."""
+
+    cloud: str = "off"  # off | ec2 | google | azure | other (only SIGTERM; nothing is polled)
+    endpoint: str = ""  # http://HOST[:PORT] of a mock or proxy; "": the cloud's metadata service
+
+    @property
+    def preemptible(self) -> bool:
+        """Whether the machines may be taken away, together with their disks."""
+        return self.cloud != "off"
+
+    @property
+    def notice_s(self) -> float:
+        """The cloud's usual notice period; 0 if no notices are polled."""
+        return SPOT_NOTICE_S[self.cloud]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FtrainConfig:
     """The whole configuration, as ranks and other processes receive it."""
 
@@ -410,4 +431,5 @@ class FtrainConfig:
     fleet: FleetConfig = field(default_factory=FleetConfig)
     diloco: DilocoConfig = field(default_factory=DilocoConfig)
     store: StoreConfig = field(default_factory=StoreConfig)
+    spot: SpotConfig = field(default_factory=SpotConfig)
     seed: int = 0

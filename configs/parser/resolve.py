@@ -31,6 +31,7 @@ from ftrain.configs.parser.sources import UserConfig
 from ftrain.configs.parser.values import converted, escaped, unit_hint
 from ftrain.configs.schema import (
     OPTIONAL_FEATURES,
+    SPOT_NOTICE_S,
     FaultConfig,
     FaultsConfig,
     FleetConfig,
@@ -223,6 +224,11 @@ def _at_least(least: float) -> tuple[Callable[[Any], bool], str]:
     return (lambda value: bool(value >= least)), f"at least {least}"
 
 
+def _is_http_origin(text: str) -> bool:
+    found = re.fullmatch(r"http://(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::(\d{1,5}))?/?", text, re.ASCII)
+    return found is not None and 0 < int(found[1] or 80) < 65536
+
+
 _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "launch.nnodes": _at_least(1),
     "launch.min_nodes": _at_least(0),
@@ -349,6 +355,8 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "diloco.samples_per_step": _at_least(0),
     "diloco.deadline_s": (lambda v: v > 0, "more than 0"),
     "store.lease_s": _at_least(2),
+    "spot.cloud": (lambda v: v in SPOT_NOTICE_S, "off, ec2, google, azure or other"),
+    "spot.endpoint": (lambda v: not v or _is_http_origin(v), "http://HOST or http://HOST:PORT"),
     "events.bytes_max": _at_least(4096),
     "events.progress_every_s": (lambda v: v > 0, "more than 0"),
     "events.progress_piped_every_s": (lambda v: v > 0, "more than 0"),
@@ -370,6 +378,8 @@ def _check_ranges(config: FtrainConfig) -> None:
         raise ConfigError(
             "numerics.audit_every_steps repeats a step from its snapshot: leave snapshot=off out"
         )
+    if config.spot.endpoint and not config.spot.preemptible:
+        raise ConfigError("spot.endpoint needs a cloud: add spot=ec2, spot=google or spot=azure")
     _check_recovery(config)
     _check_elastic(config)
     _check_accumulation(config)

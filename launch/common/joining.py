@@ -47,7 +47,7 @@ _OWN_KEYS = frozenset(
     )
 )
 COORDINATOR_HOST = "coordinator_host"  # kind of the notice that names it to an admitted host
-_OWN_GROUPS = ("events", "metrics", "faults")
+_OWN_GROUPS = ("events", "metrics", "faults", "spot")
 _DETAILS = "host details"
 _SEEN_S = 3.0  # a network file system may show a new file late
 _POLL_S = 0.1
@@ -91,6 +91,8 @@ def join_request(job: JobSpec) -> JoinRequest:
         "torch": _torch_version(),
         "the digest of the script": job.script_digest,
         "seed": str(groups.pop("seed")),
+        # Hosts may be in different clouds, but any coordinator has to know of the risk.
+        "spot": "set" if job.config.spot.preemptible else "off",
     }
     if job.election is not None:  # any host may come to upload
         remote = job.config.checkpoint.remote

@@ -25,7 +25,7 @@ def test_yaml_names_every_key_once() -> None:
     root = resources.files("ftrain.configs")
     defaults = with_public_keys(msgspec.to_builtins(FtrainConfig()))
     for group in groups():
-        name = "none" if group == "faults" else "default"
+        name = {"faults": "none", "spot": "off"}.get(group, "default")
         text = (root / group / f"{name}.yaml").read_text()
         keys = set(OmegaConf.to_container(OmegaConf.create(text)) or ())
         expected = set(defaults[group])

@@ -1,0 +1,2 @@
+cloud: "off"
+endpoint: ""
