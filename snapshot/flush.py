@@ -13,9 +13,10 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 
+from ftrain.checkpoint.destination import open_store, write_limit
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.manifest import file_name
-from ftrain.checkpoint.storage.claim import claim_of
+from ftrain.checkpoint.protocol.bucket_access import NO_BUCKET, BucketAccess
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import StripeCutter, Writers
@@ -151,9 +152,12 @@ class Flusher:
         on_trouble: Callable[[str], None],
         on_written: Callable[[Written], None] = lambda written: None,
         on_waiting: Callable[[int], None] = lambda step: None,
+        bucket: BucketAccess = NO_BUCKET,
     ) -> None:
         self._store = store
-        self._pace = Pace(bytes_per_s_max)
+        self._bucket = bucket
+        self._bytes_per_s_max = bytes_per_s_max
+        self._pace = Pace()  # of the newest checkpoint
         self._directory = directory
         self._answer = answer
         self._trouble = on_trouble
@@ -195,6 +199,12 @@ class Flusher:
         waiting, self._waiting = self._waiting, None
         if waiting is not None:
             self._refuse(waiting, "a newer order took its place")
+
+    def supersede(self) -> None:
+        """A newer order waits.  An upload ends too, because a notice leaves no time for two."""
+        self.cancel()
+        if self._writing is not None and self._writing.bucket is not None:
+            self._pace.cancel("a newer order took its place")
 
     def committed(self, version: VersionId) -> None:
         """Every node of the group holds ``version``."""
@@ -268,7 +278,12 @@ class Flusher:
         if not self._directory:
             self._refuse(flush, "checkpoints are disabled (checkpoint.enabled=false)")
             return
-        durable = DurableStore(self._directory, self._pace, claim_of(self._directory, flush.launch))
+        pace = self._pace = Pace(write_limit(self._bytes_per_s_max, self._bucket, flush.bucket))
+        try:
+            durable = open_store(self._directory, self._bucket, flush.launch, flush.bucket, pace)
+        except FtrainError as error:
+            self._answer(FlushRefused(flush.version, flush.fence, str(error), write_failed=True))
+            return
         images = self._store.images(version, self._store.custody.local_ranks)
         self._store.custody.pin(places_of(images))
         self._writing = flush
@@ -300,7 +315,8 @@ class Flusher:
                 why = f"step {version.step} was withdrawn"
                 answer = FlushRefused(flush.version, flush.fence, why)
         except (FtrainError, OSError) as error:
-            answer = FlushRefused(flush.version, flush.fence, str(error), write_failed=True)
+            failed = not self._pace.cancelled
+            answer = FlushRefused(flush.version, flush.fence, str(error), write_failed=failed)
         except Exception as error:  # a bug: this version is lost, the later ones need not be
             why = f"{type(error).__name__}: {error}"
             answer = FlushRefused(

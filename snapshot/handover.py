@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+from ftrain.checkpoint.destination import open_store
 from ftrain.checkpoint.formats.image import ImageReader, small_image
-from ftrain.checkpoint.storage.claim import claim_of
-from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.protocol.bucket_access import NO_BUCKET, BucketAccess
 from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import Writers
@@ -53,7 +53,9 @@ class HandoverWriter:
         on_written: Callable[[Written], None],
         network: Network | None = None,
         warn: Callable[[str], None] | None = None,
+        bucket: BucketAccess = NO_BUCKET,
     ) -> None:
+        self._bucket = bucket
         self._warn = warn  # from any thread
         self._store = store
         self._directory = directory
@@ -106,8 +108,8 @@ class HandoverWriter:
         self, flush: Flush, task: WriteTask, images: list[Image], sizes: list[int]
     ) -> tuple[FlushedFile, ...]:
         """``sizes`` gets the bytes to rebuild and to write, as soon as they are known."""
-        claim = claim_of(self._directory, flush.launch)
-        durable, version = DurableStore(self._directory, self._pace, claim), flush.version
+        durable = open_store(self._directory, self._bucket, flush.launch, flush.bucket, self._pace)
+        version = flush.version
         striped = flush.striped and task.local_world
         writers = Writers(task.local_world, task.absent) if striped else None
         lanes = paused_lanes(self._store)

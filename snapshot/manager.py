@@ -157,10 +157,25 @@ class Manager:
         folder = setup.checkpoint_dir
         post = self._link.post
         self._handover = HandoverWriter(
-            self._store, folder, identity, secret, post, self._written, network, self._warn
+            self._store,
+            folder,
+            identity,
+            secret,
+            post,
+            self._written,
+            network,
+            self._warn,
+            setup.bucket,
         )
         self._rescue = RescueServer(
-            self._store, folder, identity, secret, self._last_inventory, network, self._warn
+            self._store,
+            folder,
+            identity,
+            secret,
+            self._last_inventory,
+            network,
+            self._warn,
+            setup.bucket,
         )
         self._handlers = self._make_handlers()
 
@@ -170,7 +185,7 @@ class Manager:
             RankDied: self._rank_died,
             FinishCaptures: self._finish_captures,
             AskInventory: self._take_inventory,
-            CancelFlush: lambda _: self._flusher.cancel(),
+            CancelFlush: lambda _: self._flusher.supersede(),
             Reconnect: self._reconnect,
             Ping: lambda _: self._link.post(Pong()),
             Flush: self._flush,
@@ -226,6 +241,7 @@ class Manager:
             self._trouble,
             self._written,
             self._scheduling.checkpoint_waits,
+            setup.bucket,
         )
 
     def _make_protector(self) -> Protector:

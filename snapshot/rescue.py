@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
+from ftrain.checkpoint.protocol.bucket_access import NO_BUCKET, BucketAccess
 from ftrain.comms.errors import PeerLostError, RemoteProtocolError
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
 from ftrain.comms.transport.channel import Channel, Identity
@@ -35,7 +36,9 @@ class RescueServer:
         inventory: Callable[[], tuple[tuple[Held, ...], tuple[HeldParity, ...]]],
         network: Network | None = None,
         warn: Callable[[str], None] | None = None,
+        bucket: BucketAccess = NO_BUCKET,
     ) -> None:
+        self._bucket = bucket
         self._warn = warn  # from any thread
         self.withdrawn: deque[VersionId] = deque(maxlen=_WITHDRAWN_KEPT)
         self._store, self._directory = store, directory
@@ -90,6 +93,7 @@ class RescueServer:
             lambda written: None,
             self._network,
             self._warn,
+            self._bucket,
         )
         try:
             writer.request(order, order.task)

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 FORMAT: Final = 2  # of the other records
 MANIFEST_FORMAT: Final = 3  # format 2 has no index, and its files no summary
 MANIFEST_BYTES_MAX = 16 * 1024 * 1024
+DIRECT_KEY = "direct"  # in a manifest's `extra`: it was uploaded from memory, and is on no disk
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _T = TypeVar("_T", bound="DataclassInstance")
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
@@ -158,6 +159,11 @@ class DurableVersion(PublishedVersion):
 
     path: Path  # of the manifest
     manifest: Manifest
+
+    @property
+    def where(self) -> str:
+        """The manifest's place, for messages and restore plans."""
+        return str(self.path)
 
     def file(self, rank: int) -> Path:
         """Path of a rank's file."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -51,6 +52,14 @@ class Scratch:
         if len(self._raw) < nbytes:
             self._raw = page_buffer(nbytes)
         return self._raw[:nbytes]
+
+
+class ReadsAhead(ABC):
+    """A source whose chunks take long to arrive, and which can fetch several at once."""
+
+    @abstractmethod
+    def announce(self, chunks: Sequence[int]) -> None:
+        """Announce the chunks that several threads will read next, in this order."""
 
 
 class SegmentReader:

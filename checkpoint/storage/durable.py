@@ -15,6 +15,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -37,6 +38,7 @@ from ftrain.checkpoint.formats.manifest import (
     encode_record,
     file_name,
     open_files,
+    stated_version,
 )
 from ftrain.checkpoint.formats.segment_reader import FileHead, read_head, read_small
 from ftrain.checkpoint.formats.segment_writer import (
@@ -57,14 +59,16 @@ from ftrain.checkpoint.storage.directory import (
     numbered,
     put_once,
     replace_file,
+    try_operations,
 )
 from ftrain.checkpoint.storage.expendable import RoomMaker
-from ftrain.checkpoint.storage.files import LocalFile, NewFile, sync_folder
+from ftrain.checkpoint.storage.files import LocalFile, NewFile, ReadableFile, sync_folder
 from ftrain.checkpoint.storage.listing import (
     FENCE_NAME,
     MARKS_NAME,
     PIN_SUFFIX,
     counted_versions,
+    list_manifests,
     list_pinned,
     manifest_path,
     read_fences,
@@ -75,7 +79,7 @@ from ftrain.checkpoint.storage.listing import (
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
-from ftrain.checkpoint.storage.striping import StripeCutter, Writers
+from ftrain.checkpoint.storage.striping import StripeCutter, Stripes, Writers
 from ftrain.checkpoint.storage.sweep import remove_checkpoints, remove_unpublished, sweep_directory
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
@@ -89,6 +93,7 @@ _log = logging.getLogger("ftrain.checkpoint")
 _WRITERS = 2  # one compares a chunk with its digest while the other one writes
 _FILES_PER_THREAD = 128  # when publishing: on a network file system each takes a few round trips
 _HEAD_READERS_MAX = 16
+_FILES_WATCHED = 4096
 
 
 class DurableStore:
@@ -99,6 +104,9 @@ class DurableStore:
     """
 
     level = "L3"
+    is_local = True
+    # Only for a store that is not local: where a host's ranks share what they download.
+    download_cache: Path | None = None
 
     def __init__(
         self,
@@ -120,7 +128,17 @@ class DurableStore:
         """Whether :attr:`directory` has become the rescue directory, which no launch looks in."""
         return self._claim is not None and self.directory != self._claim.directory
 
+    def where(self, key: VersionKey) -> str:
+        """The place of a checkpoint's manifest."""
+        fence, step = key
+        return f"{self.name}/{fence}/{step}.json"
+
     # ---- writing
+
+    def try_writing(self) -> None:
+        """Do what writing a checkpoint does, with a few bytes; raises OSError."""
+        make_folders(self.directory)
+        try_operations(self.directory)
 
     def follow_claim(self) -> Path:
         """Move to where the claim is; returns the path for changes.  ``RunDirectoryError``."""
@@ -236,14 +254,21 @@ class DurableStore:
             stripes = StripeCutter(reader.plan).cut(rank, writers)
         pool = nullcontext(workers) if workers else ThreadPoolExecutor(_WRITERS, "ftrain-write")
         with pool as executor:
-            if stripes is None:
-                planned = plan_file(reader)
-                with self._fresh_segment(fence, version.step, rank, planned.nbytes) as file:
-                    write_file(planned, file, executor, self._pace)
-            else:
-                nbytes = PAGE_BYTES + stripes.plan.layout.data_bytes
-                with self._fresh_segment(fence, version.step, rank, nbytes) as file:
-                    planned = write_stripes(reader, stripes, file, executor, self._pace)
+            return self._write_image(fence, reader, stripes, executor)
+
+    def _write_image(
+        self, fence: int, reader: ImageReader, stripes: Stripes | None, workers: Executor
+    ) -> FileRecord:
+        step = reader.identity.version.step
+        rank = reader.identity.rank
+        if stripes is None:
+            planned = plan_file(reader)
+            with self._fresh_segment(fence, step, rank, planned.nbytes) as file:
+                write_file(planned, file, workers, self._pace)
+        else:
+            nbytes = PAGE_BYTES + stripes.plan.layout.data_bytes
+            with self._fresh_segment(fence, step, rank, nbytes) as file:
+                planned = write_stripes(reader, stripes, file, workers, self._pace)
         return FileRecord(rank, planned.nbytes, planned.tail.digest)
 
     def write_tensors(
@@ -301,12 +326,17 @@ class DurableStore:
         return self._publish(root, manifest, self._heads(fence, version, world_size))
 
     def _publish(self, root: Path, manifest: Manifest, heads: Sequence[FileHead]) -> Path:
-        folder = self._folder(manifest.fence, manifest.step)
-        path = manifest_path(folder)
+        where = f"{self.name}/{manifest.fence}/{manifest.step}"
         lost = [stage.share for stage in manifest.lost_stages or ()]
-        require_complete((head.summary for head in heads), str(folder), lost)
+        require_complete((head.summary for head in heads), where, lost)
         if index := encode_index([(head.identity.topology, head.summary) for head in heads]):
             manifest = replace(manifest, index=index)
+        self._put_manifest(root, manifest)
+        return manifest_path(self._folder(manifest.fence, manifest.step))
+
+    def _put_manifest(self, root: Path, manifest: Manifest) -> None:
+        folder = self._folder(manifest.fence, manifest.step)
+        path = manifest_path(folder)
         content = manifest.encode()
         with explained(folder, len(content)):
             # Every name on the way to a file: who made it may have died before it was synced.
@@ -316,7 +346,6 @@ class DurableStore:
                 sync_folder(self.directory.parent)
             if not put_once(root / str(manifest.fence) / path.name, content):
                 _require_the_same(path, manifest)
-        return path
 
     def publish_written(
         self,
@@ -344,7 +373,7 @@ class DurableStore:
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files)
         if lost_stages:
             manifest = replace(manifest, lost_stages=lost_stages)
-        with closing(LocalFile(self._folder(fence, version.step) / file_name(0))) as first:
+        with closing(self._open_file(fence, version.step, 0)) as first:
             saved = decode_entry(read_small(first), overflows.STATE_KEY)
         if streak := overflows.saved_streak(saved or {}):
             manifest = replace(manifest, extra={overflows.MANIFEST_KEY: streak.step})
@@ -364,6 +393,23 @@ class DurableStore:
     def versions(self) -> tuple[DurableVersion, ...]:
         """The versions of :meth:`survey`, newest first."""
         return self.survey().versions
+
+    def listing(self) -> tuple[Survey[DurableVersion], Marks]:
+        """The survey and the marks, from which a restore is planned."""
+        return self.survey(), self.marks()
+
+    def published_keys(self) -> Collection[VersionKey]:
+        """The generation and step of each manifest, without reading any."""
+        return [key for key, _ in list_manifests(self.directory)]
+
+    def write_progress(self, step: int) -> int:
+        """A number that changes while others write the files of ``step``; raises OSError."""
+        files = islice(self.directory.glob(f"*/{step}/*.*"), _FILES_WATCHED)
+        return sum(one.stat().st_mtime_ns for one in files)
+
+    def stated(self, where: str) -> DurableVersion:
+        """The checkpoint whose manifest is at ``where``; raises as :func:`stated_version`."""
+        return stated_version(Path(where))
 
     def find(self, step: int | None = None) -> DurableVersion:
         """The newest checkpoint, or ``step``'s; raises as :func:`find_version`, :meth:`survey`."""
@@ -522,7 +568,7 @@ class DurableStore:
             return list(pool.map(read, range(world_size)))
 
     def _head(self, fence: int, version: VersionId, rank: int) -> FileHead:
-        file = LocalFile(self._folder(fence, version.step) / file_name(rank))
+        file = self._open_file(fence, version.step, rank)
         try:
             head = read_head(file)
         finally:
@@ -530,6 +576,9 @@ class DurableStore:
         if (head.identity.version, head.identity.rank) != (version, rank):
             raise CorruptionError(f"{head.where} is of {head.identity}")
         return head
+
+    def _open_file(self, fence: int, step: int, rank: int) -> ReadableFile:
+        return LocalFile(self._folder(fence, step) / file_name(rank))
 
     def _folder(self, fence: int, step: int) -> Path:
         if fence < 0 or step < 0:

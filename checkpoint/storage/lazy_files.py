@@ -34,7 +34,7 @@ class LazyFiles:
         version, text = self.version, self.version.manifest.index
         if not isinstance(text, str):
             return None
-        return FileIndex(text, version.world_size, str(version.path))
+        return FileIndex(text, version.world_size, version.where)
 
     def get(self, rank: int) -> SegmentReader | CorruptionError:
         """A rank's file, or why it can't be used; raises as ``DurableVersion.open`` otherwise."""
@@ -59,7 +59,10 @@ class LazyFiles:
         )
 
     def close(self) -> None:
-        """Close all descriptors."""
+        """Close all files."""
+        for file in self.opened.values():
+            if isinstance(file, SegmentReader):
+                file.close()
         self._descriptors.close_unused(0)
 
 

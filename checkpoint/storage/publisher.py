@@ -68,6 +68,11 @@ class Publisher:
         self._survey: Survey[DurableVersion] | None = None  # since the last sweep
         self.seed: int | None = None  # for the generations' records; None: the stored one
 
+    def move_to(self, store: DurableStore, retention: Retention) -> None:
+        """Publish in another store from now on."""
+        self._store = store
+        self._retention = retention
+
     def begin(self, fence: int, parent: VersionId | None, *, defer: bool = False) -> None:
         """Record that generation ``fence`` continues from ``parent``; raises RunDirectoryError.
 
@@ -159,7 +164,7 @@ class Publisher:
 
         A failure only leaves them in place.
         """
-        if self._retention is None:
+        if self._retention is None or not self._store.is_local:
             return
         with self._marking, suppress(FtrainError, OSError):
             survey = self._survey = self._survey or self._store.survey()

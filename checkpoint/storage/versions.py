@@ -262,7 +262,7 @@ def all_readable(files: Files) -> list[SegmentReader]:
     return readers
 
 
-def none_usable_text(directory: Path, problems: Sequence[str]) -> str:
+def none_usable_text(directory: Path | str, problems: Sequence[str]) -> str:
     """Why training does not begin anew where there are versions, and what to do."""
     return (
         f"no checkpoint in {directory} can be used ({_named(problems)}): restore what `ftrain "
@@ -270,7 +270,7 @@ def none_usable_text(directory: Path, problems: Sequence[str]) -> str:
     )
 
 
-def not_all_usable_text(directory: Path, problems: Sequence[str], step: int) -> str:
+def not_all_usable_text(directory: Path | str, problems: Sequence[str], step: int) -> str:
     """What is wrong with some of the versions there; training goes on from ``step``."""
     return (
         f"not every checkpoint in {directory} can be used ({_named(problems)}): training continues "

@@ -115,8 +115,8 @@ async def off_loop(work: Callable[..., _T], *arguments: object) -> _T:
     return await asyncio.wrap_future(_in_thread(partial(work, *arguments)))
 
 
-def briefly(work: Callable[[], _T], otherwise: _T) -> _T:
-    """The result of a blocking call, or ``otherwise`` if it takes longer than ``BRIEF_S``.
+def briefly(work: Callable[[], _T], otherwise: _T, timeout_s: float | None = None) -> _T:
+    """The result of a blocking call, or ``otherwise`` after ``timeout_s``, by default ``BRIEF_S``.
 
     That is also the result if no thread can be started, as when memory is short.
     """
@@ -125,7 +125,7 @@ def briefly(work: Callable[[], _T], otherwise: _T) -> _T:
     except RuntimeError:
         return otherwise
     try:
-        return future.result(BRIEF_S)
+        return future.result(timeout_s or BRIEF_S)
     except TimeoutError:
         return otherwise
 

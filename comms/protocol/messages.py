@@ -694,6 +694,7 @@ class Formation:
     memory: MemoryLevel = MemoryLevel.FULL  # it may fall while the ranks run
     superseded: bool = False  # without snapshots: a checkpoint is newer than `restore`
     request: StartRequest | None = None  # of an earlier start in this launch
+    bucket: str | None = None  # with direct uploads: the job's token as the owner of the bucket
 
     @property
     def world_size(self) -> int:
@@ -739,6 +740,7 @@ class Directive:
     standby: Formation | None = None  # STOP: a spare runs the set-up of its ranks in it
     keep_warm: bool = False  # STOP: a spare keeps the processes of its warm-up
     launch: str = ""  # FLUSH: whose claim on the checkpoint directory the files are written through
+    bucket: str | None = None  # FLUSH: as in the formation
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from ftrain.checkpoint.storage.claim import claim_of
-from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.destination import open_store
+from ftrain.checkpoint.protocol.bucket_access import BucketAccess
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.host.process import OomKills, describe_exit, oom_kills
 from ftrain.comms.job import JobSpec
@@ -589,8 +589,8 @@ def lacking_file(job: JobSpec, group: RankGroup | None, order: FlushVersion) -> 
     if not config.enabled or group is None:
         return "no checkpoints are written (snapshot=off checkpoint=off)"
     folder = config.dir or f"{job.run_dir}/checkpoints"
-    store = DurableStore(folder, claim=claim_of(folder, order.launch))
     try:
+        store = open_store(folder, BucketAccess.of(job.config), order.launch, order.bucket)
         store.follow_claim()
         for rank in group.ranks:
             store.file_record(order.fence, order.version, rank.rank)

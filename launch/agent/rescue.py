@@ -14,9 +14,11 @@ import asyncio
 import sys
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
+from ftrain.checkpoint.destination import open_store
+from ftrain.checkpoint.protocol.bucket_access import BucketAccess
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.ownership import Ownership
@@ -59,13 +61,20 @@ class Rescue:
 
     def __init__(self, job: JobSpec, report: NodeReport, formation: Formation) -> None:
         self._job, self._report, self._formation = job, report, formation
-        self._claim = claim_of(job.config.checkpoint.dir, formation.launch)
-        self._store = DurableStore(job.config.checkpoint.dir, claim=self._claim)
+        folder = job.config.checkpoint.dir
+        self._claim = claim_of(folder, formation.launch) if formation.bucket is None else None
         self._connections = AsyncExitStack()
         self._loop = asyncio.get_running_loop()
         self._timeout = asyncio.timeout(RESCUE_S_MAX)
         self._writing: dict[int, tuple[TransferMeter, FlushProgress]] = {}  # by node
         self._relayed_s = 0.0
+
+    @cached_property
+    def _store(self) -> DurableStore:
+        config = self._job.config
+        launch = self._formation.launch
+        access = BucketAccess.of(config)
+        return open_store(config.checkpoint.dir, access, launch, self._formation.bucket)
 
     async def run(self) -> RescueResult:
         """Save, or wait for the agent that does.  Raises nothing."""
@@ -186,7 +195,8 @@ class Rescue:
     ) -> Handover:
         formation, bad = self._formation, BadVersions()
         claims.settle()
-        if claims.rescue is not None:
+        # During an outage of the bucket, a generation begins without its record.
+        if claims.rescue is not None or formation.bucket is not None:
             run_id, parent = self._job.run_id, formation.restore.parent
             self._store.begin_fence(formation.epoch, run_id, parent, formation.seed)
         holdings = [(s.place, s.answer) for s in survivors if isinstance(s.answer, RescueInventory)]
@@ -228,7 +238,8 @@ class Rescue:
             meter = TransferMeter(TransferKind.WRITE)
             self._writing[node] = meter, FlushProgress()
             try:
-                await channels[node].send(Flush(version, fence, tasks[node], striped, launch))
+                order = Flush(version, fence, tasks[node], striped, launch, self._formation.bucket)
+                await channels[node].send(order)
                 while isinstance(answer := await channels[node].receive(), FlushProgress):
                     self._writing[node] = meter, answer
                     self._extend_timeout()

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ftrain.checkpoint.protocol.bucket_access import BucketAccess
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.files.handoff import launch_handoff
@@ -231,6 +232,7 @@ def _setup(job: JobSpec, node: int, incarnation: int, socket_path: str) -> Setup
         memory_share_max=config.snapshot.memory_share_max / job.local_agents,
         bytes_per_s_max=config.checkpoint.bytes_per_s_max,
         checkpoint_dir=folder if config.checkpoint.enabled else "",
+        bucket=BucketAccess.of(config),
         parity_bytes_per_s_max=config.snapshot.parity_bytes_per_s_max,
         scrub_every_s=config.snapshot.scrub_every_s,
         state_dir=str(Path(job.run_dir, "state")),

@@ -292,7 +292,7 @@ class NodeSnapshots:
         else:
             striped = not effect.full_copies
             self._flush = smp.Flush(
-                effect.version, effect.fence, effect.task, striped, effect.launch
+                effect.version, effect.fence, effect.task, striped, effect.launch, effect.bucket
             )
             self.manager.post(self._flush)  # lost while there is none: see _manager_started
             self._watch_flush(group)

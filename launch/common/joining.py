@@ -2,7 +2,8 @@
 
 A joining supervisor first sends the settings that must match. The coordinator answers with the
 differences, or with the name of a marker file in the checkpoint directory. A host that cannot see
-that file is refused, because no other host could read its checkpoints.
+that file makes the job upload its checkpoints directly. Without a bucket it is refused, because no
+other host could read its checkpoints.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ import msgspec
 
 import ftrain
 from ftrain.checkpoint.remote.filesystems import place_name
+from ftrain.checkpoint.storage.claim import Claim
+from ftrain.checkpoint.storage.directory import explained
 from ftrain.comms import wire
+from ftrain.comms.errors import UsageError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest
@@ -70,7 +74,23 @@ class NodeRankAnswer:
     refused: str = ""  # the error message, if the host gets no rank
 
 
-wire.register(NodeRankRequest, NodeRankAnswer)
+@dataclass(frozen=True, slots=True)
+class JobBucket:
+    """Precedes the answer to an admitted host, if the job has ``checkpoint.remote``."""
+
+    place: str  # without secrets
+    launch: str
+    direct: bool  # the job uploads directly already
+
+
+@dataclass(frozen=True, slots=True)
+class DirectoryCheck:
+    """The reply to :class:`JobBucket`: whether the host sees the coordinator's directory."""
+
+    shared: bool
+
+
+wire.register(NodeRankRequest, NodeRankAnswer, JobBucket, DirectoryCheck)
 
 
 def is_spread(job: JobSpec) -> bool:
@@ -191,8 +211,37 @@ async def find_mark(job: JobSpec, answer: JoinAnswer) -> str:
             return (
                 f"node {job.config.launch.node_rank} does not see the checkpoint directory of the"
                 f" other hosts in {folder}: give every node the same directory on a shared file"
-                " system with --run-dir or checkpoint.dir, or switch checkpoints off with"
-                " checkpoint=off"
+                " system with --run-dir or checkpoint.dir, give every node a bucket with"
+                " checkpoint.remote, or switch checkpoints off with checkpoint=off"
             )
         await asyncio.sleep(_POLL_S)
     return ""
+
+
+async def check_directory(job: JobSpec, answer: JoinAnswer, bucket: JobBucket | None) -> bool:
+    """Whether this host saves to a shared directory; if not, prepare it for direct uploads.
+
+    Raises ``UsageError`` or ``RunDirectoryError`` if it can do neither.
+    """
+    if bucket is None or not bucket.direct:
+        if not (why := await find_mark(job, answer)):
+            return True
+        if bucket is None:
+            raise UsageError(why)
+    config = job.config.checkpoint
+    own = place_name(config.remote) if config.remote else "not set"
+    if own != bucket.place:
+        raise UsageError(
+            f"node {job.config.launch.node_rank} has to upload its part of each checkpoint to"
+            f" {bucket.place}, but checkpoint.remote is {own} here: make it equal on every node"
+        )
+    await off_loop(_claim_own_directory, Claim(Path(config.dir), bucket.launch))
+    return False
+
+
+def _claim_own_directory(claim: Claim) -> None:
+    """Rank 0 writes the run's records through the claim, and may move to this host."""
+    with explained(claim.directory, 0):
+        if not claim.exists():
+            claim.add()
+            claim.take_over()

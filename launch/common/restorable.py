@@ -1,4 +1,4 @@
-"""Describes the checkpoints on disk to the restore planner."""
+"""Describes the checkpoints to the restore planner."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def restorable(survey: Survey[manifest.DurableVersion]) -> list[DurableVersion]:
         DurableVersion(
             found.fence,
             found.step,
-            str(found.path),
+            found.where,
             found.world_size,
             found.version.epoch,
             tuple(StageRebuild(lost.stage, lost.sources) for lost in found.lost_stages),

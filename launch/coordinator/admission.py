@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, Notice
 from ftrain.comms.transport.channel import Channel
 from ftrain.launch.common.host_names import own_name
 from ftrain.launch.common.joining import (
     COORDINATOR_HOST,
     HostDetails,
+    JobBucket,
     arguments_warning,
     join_request,
     leave_mark,
 )
 from ftrain.launch.coordinator.features.base import JobContext
+from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.host_registry import HostRegistry
 
 
@@ -44,5 +47,8 @@ class Admission:
             job.log.announce(Notice("warning", text, {}), node)
         for own, name in own_name(job.spec).items():
             channel.post(Notice(COORDINATOR_HOST, name, {"node": own}))
+        if remote := job.spec.config.checkpoint.remote:
+            direct = job.features[DirectUploads].active
+            channel.post(JobBucket(place_name(remote), job.launch, direct))
         known = [report.incarnation for report in job.machine.reports if report.node == node]
         return JoinAnswer("", self._mark, max(known, default=0))

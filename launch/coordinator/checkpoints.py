@@ -7,18 +7,20 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.protocol.marks import MarkKind, Marks, unsound_after
 from ftrain.checkpoint.storage.directory import names_in
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.listing import SEGMENT_NAMES, list_manifests
+from ftrain.checkpoint.storage.listing import SEGMENT_NAMES
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.files.background import briefly
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Skip, VersionId
@@ -33,6 +35,8 @@ from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.runtime.extensions.experiment.new_runs import stored_seed
+
+_BUCKET_RECORD_S = 3.0
 
 
 class CheckpointAccess:
@@ -82,6 +86,19 @@ class CheckpointAccess:
             pins=self._pinned_steps,
         )
 
+    @property
+    def store(self) -> DurableStore:
+        """Where the checkpoints are."""
+        return self._store
+
+    def move_to(self, store: DurableStore) -> None:
+        """Use the bucket from now on.  It keeps what either the disk or the bucket would have."""
+        config = self._job.config.checkpoint
+        last = max(config.keep_last, config.remote_keep_last)
+        every = min(filter(None, (config.keep_every, config.remote_keep_every)), default=0)
+        self._store = store
+        self.publisher.move_to(store, Retention.of_job(last, every))
+
     def take_over(self, hard: MembershipHard) -> None:
         """Learn the fences of this launch, which an earlier coordinator may not have written."""
         if hard.formation is not None:
@@ -98,7 +115,11 @@ class CheckpointAccess:
     def begin(self, fence: int, parent: VersionId | None) -> None:
         """Record a generation, as :meth:`Publisher.begin` does.  Its restore is planned now."""
         try:
-            self.publisher.begin(fence, parent)
+            if self._store.is_local:
+                self.publisher.begin(fence, parent)
+            else:
+                # An outage must not hold up a recovery.  The next publication writes the record.
+                briefly(partial(self.publisher.begin, fence, parent), None, _BUCKET_RECORD_S)
         finally:
             self._is_planning = False
             self._marked_for = None
@@ -131,8 +152,7 @@ class CheckpointAccess:
         if not self._job.config.checkpoint.enabled:
             return [], ()
         self.unmark_expendable()
-        survey = self._store.survey()
-        marks = self._store.marks()
+        survey, marks = self._store.listing()
         self._bad.rule_out(mark for mark in marks.marks if mark.kind is MarkKind.UNSOUND)
         self.skips = marks.skips
         if self.publisher.seed is None:
@@ -156,7 +176,7 @@ class CheckpointAccess:
             known = max(self._discovered, (first_fence, 0))
             try:
                 root = self._store.follow_claim()
-                if all(key <= known for key, _ in list_manifests(root)):
+                if all(key <= known for key in self._store.published_keys()):
                     return False
                 new = [found for found in self._store.versions() if found.key > known]
                 if not exists(root):  # they may be another job's
@@ -222,7 +242,8 @@ class CheckpointAccess:
     def _notify(self, fence: int, version: VersionId, path: Path) -> None:
         self._discovered, self.newest = max(self._discovered, (fence, version.step)), version
         self._on_published((fence, version.step))
-        write_event(self._events, PublishedEvent(fence=fence, version=version, path=str(path)))
+        where = self._store.where((fence, version.step))
+        write_event(self._events, PublishedEvent(fence=fence, version=version, path=where))
 
     def _warn(self, text: str) -> None:
         write_event(self._events, WarningEvent(text=text))

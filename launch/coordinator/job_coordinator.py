@@ -315,6 +315,8 @@ class Coordinator:
                     self._add_to_batch(message)
                 elif isinstance(message, JoinRequest):
                     channel.post(await self._admission.admit(message, channel))
+                elif handler := self.features.messages.get(type(message)):
+                    handler(channel.peer.node, message)
                 else:
                     raise RemoteProtocolError(f"{channel.peer} sent a {type(message).__name__}")
         finally:

@@ -47,7 +47,14 @@ from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.health_command import require_runnable
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.common.host_names import host_name, own_name
-from ftrain.launch.common.joining import COORDINATOR_HOST, HostDetails, find_mark, join_request
+from ftrain.launch.common.joining import (
+    COORDINATOR_HOST,
+    DirectoryCheck,
+    HostDetails,
+    JobBucket,
+    check_directory,
+    join_request,
+)
 from ftrain.launch.common.leader_address import (
     coordinates_here,
     coordinator_address,
@@ -143,6 +150,7 @@ class JobSupervisor:
         self._err: int | None = None
         self._incarnation = 0  # newest that an agent got
         self._mark = ""  # of the launch that was joined
+        self._shares_directory = True
         self._draining = False
         self._stop_deadline_s = 0.0  # monotonic; under Slurm it may be after the grace period
         self._exit_by_s = math.inf  # after a signal, slow ranks are not waited for beyond this
@@ -569,24 +577,32 @@ class JobSupervisor:
             return None
         return file if file and file.incarnation == self._incarnation else None
 
-    async def _join(self, answer: JoinAnswer) -> None:
+    async def _join(self, answer: JoinAnswer, bucket: JobBucket | None, channel: Channel) -> None:
         """The coordinator knows who we are: start this host's node, or say what is in the way."""
         why = answer.refused
         if not why and answer.mark != self._mark:  # of another launch than the one we joined
-            why = await find_mark(self._job, answer)
+            try:
+                self._shares_directory = await check_directory(self._job, answer, bucket)
+            except FtrainError as error:
+                why = str(error)
         if why:
             self._processes.fail(why, USAGE)
             return
         self._mark, self._admitted = answer.mark, True
+        if bucket is not None:
+            channel.post(DirectoryCheck(self._shares_directory))
         if not self._agents:
             self._incarnation = answer.incarnation  # also if this host's clock was set back
             self._start_nodes()
 
     async def _listen(self, channel: Channel) -> None:
+        bucket = None
         while True:
             message = await channel.receive()
+            if isinstance(message, JobBucket):
+                bucket = message
             if isinstance(message, JoinAnswer):
-                await self._join(message)
+                await self._join(message, bucket, channel)
             if not isinstance(message, Notice):
                 continue
             if message.kind == "wait":

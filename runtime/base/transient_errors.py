@@ -84,6 +84,8 @@ def is_transient(chain: Sequence[Raised]) -> bool:
     """Whether an error can pass.  ``chain`` has it first, and then what led to it."""
     found = False
     for raised in _causes(list(_unwrapped(chain))):
+        if "StoreUnreachableError" in raised.names:  # in a restore from checkpoint.remote
+            return True
         if (status := _http_status(raised)) is not None:
             return found or status in (408, 429) or 500 <= status < 600
         # A broken pipe is a connection error only if a network client says so.

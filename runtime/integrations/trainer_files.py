@@ -15,12 +15,13 @@ import shutil
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from ftrain.checkpoint.destination import rank_store
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.expendable import (
     DELETING,
@@ -31,6 +32,7 @@ from ftrain.checkpoint.storage.expendable import (
 )
 from ftrain.checkpoint.storage.full_disk import lacks
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import ObjectStoreError
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import DISK_SPACE, TRAINER_FILES
@@ -369,6 +371,17 @@ class TrainerFiles:
             with contained(TRAINER_FILES):
                 self._open[0].drop_backups()
 
+    @cached_property
+    def _checkpoints(self) -> DurableStore:
+        return rank_store(self._environment.context, str(self._directory))
+
+    def _checkpoint_step(self) -> int:
+        # An outage of the bucket must not fail the trainer's save.
+        with suppress(ObjectStoreError):
+            survey, _ = self._checkpoints.listing()
+            return survey.versions[0].step if survey.versions else 0
+        return 0
+
     @contextmanager
     def _changing(self, paths: list[str], target: str, **options: Any) -> Iterator[None]:
         """``target``: the checkpoint that is saved, or "" for another kind of change."""
@@ -377,9 +390,9 @@ class TrainerFiles:
             yield
             return
         journal, lifecycle = self._open
-        page, newest = lifecycle.generation.page, DurableStore(self._directory).versions()[:1]
+        page = lifecycle.generation.page
         steps = {page[Word.KEPT_STEP], page[Word.CAPTURED_STEP] - 1} - {-1}
-        steps.add(newest[0].version.step if newest else 0)
+        steps.add(self._checkpoint_step())
         saves = bool(target) and "://" not in target
         if saves:
             options["before"] = partial(self._make_room, target, paths)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ftrain.checkpoint.protocol.bucket_access import NO_BUCKET, BucketAccess
 from ftrain.comms.protocol.messages import (
     Held,
     HeldParity,
@@ -67,6 +68,7 @@ class Setup:
     cores: int = 0  # this node's share of the host's; 0: all
     lean_above: float = LARGE_STATE  # with `lean_if_short`: a larger share of the memory is lean
     host_nodes: int = 1  # that share the host's memory
+    bucket: BucketAccess = NO_BUCKET
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,7 @@ class Flush:
     task: WriteTask | None = None  # exactly these files of `version`; no rank is alive
     striped: bool = False  # all nodes write, so each writes only its stripe of replicated state
     launch: str = ""  # whose claim on the checkpoint directory the files are written through
+    bucket: str | None = None  # not None: upload the files instead, with this owner's token
 
 
 # ---------------------------------------------------------------- manager -> agent

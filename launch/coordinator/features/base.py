@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Protocol, Self, TypeVar, cast
 
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
@@ -105,7 +106,7 @@ class JobFeature:
         return {}
 
     def messages(self) -> MessageHandlers:
-        """The agents' messages that this feature takes.  A handler gets the node rank first."""
+        """The hosts' messages that this feature takes.  A handler gets the node rank first."""
         return {}
 
     # ------------------------------------------------------------------ the process
@@ -172,6 +173,9 @@ class JobFeature:
 
     async def before_planning(self) -> None:
         """The checkpoints are about to be listed for a generation's restore plan."""
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """From now on the job's checkpoints are in the bucket ``store``, and not on disk."""
 
     def obstacle(self, places: Sequence[NodePlace], plan: RestorePlan) -> str:
         """Why the job has to end rather than start on ``places`` from ``plan``, or ""."""

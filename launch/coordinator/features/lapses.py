@@ -14,7 +14,7 @@ from typing import Self
 from ftrain._compat.attributes import released_attributes
 from ftrain._compat.coordinator import SummaryObservations
 from ftrain.checkpoint.interval import Interval
-from ftrain.checkpoint.storage.directory import make_folders, try_operations
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import (
@@ -74,7 +74,7 @@ class JobLapses(JobFeature):
         assert summary.latest is not None
         self._config = config
         self._machine = machine
-        self._directory = directory
+        self._store = DurableStore(directory)
         self._account = summary.latest.account
         self._observed = observed or SummaryObservations(summary)
         self._uploads = uploads
@@ -117,6 +117,11 @@ class JobLapses(JobFeature):
         while True:
             await asyncio.sleep(_LOOK_S)
             self.look(time.monotonic())
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """Each checkpoint is an upload, so those are no tier of their own."""
+        self._store = store
+        self._uploads = None
 
     def on_report(self, report: NodeReport) -> None:
         """Take any report."""
@@ -316,11 +321,10 @@ class JobLapses(JobFeature):
 
     def _try_writing(self) -> str:
         try:
-            make_folders(self._directory)
-            try_operations(self._directory)
+            self._store.try_writing()
         except (OSError, FtrainError) as error:
             why = getattr(error, "strerror", None) or error
-            return f"{self._directory} can't be written to ({why})"
+            return f"{self._store.name} can't be written to ({why})"
         return ""
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from ftrain.checkpoint.interval import stored_interval
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, IncompleteError
 from ftrain.comms.files.background import off_loop
@@ -14,6 +15,7 @@ from ftrain.comms.protocol.messages import LostStage, RestorePlan, VersionId
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
+from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.lost_directories import LostDirectories
 from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.save_requests import takes_snapshots
@@ -23,6 +25,7 @@ from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.plan import DurableVersion
 
 _DISCOVER_EVERY_S = 0.5
+_DISCOVER_IN_BUCKET_EVERY_S = 5.0
 
 
 class Publishing(JobFeature):
@@ -74,7 +77,12 @@ class Publishing(JobFeature):
             await asyncio.to_thread(self._job.directories.before_planning)
         finally:
             self._job.features[LostDirectories].follow()
+        await self._job.features[DirectUploads].decide()
         return await asyncio.to_thread(self.checkpoints.versions)
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """Publish in the bucket."""
+        self.checkpoints.move_to(store)
 
     def amend_plan(self, plan: RestorePlan) -> RestorePlan:
         """Add the skips that ``ftrain checkpoints rollback`` has left in the directory."""
@@ -133,7 +141,7 @@ class Publishing(JobFeature):
             job.features[JobInterval].published(effect.version, machine.member_reports())
         # This comes first, because it can make the machine forget the checkpoints so far.
         job.features[LostDirectories].follow()
-        job.input(machine.published, effect.fence, effect.version, job.directories.store.rescued)
+        job.input(machine.published, effect.fence, effect.version, self.checkpoints.store.rescued)
         # The next checkpoint may be due already.
         if every := job.spec.config.checkpoint.durable_every_steps:
             job.input(machine.request_flush, every)
@@ -159,7 +167,8 @@ class Publishing(JobFeature):
         job = self._job
         discover = partial(self.checkpoints.discover, self._first_fence)
         while True:
-            await asyncio.sleep(_DISCOVER_EVERY_S)
+            is_local = self.checkpoints.store.is_local
+            await asyncio.sleep(_DISCOVER_EVERY_S if is_local else _DISCOVER_IN_BUCKET_EVERY_S)
             if self._ranks_publish and await self._as_leader(discover):
                 job.features[LostDirectories].follow()
                 self._tell_discovered()

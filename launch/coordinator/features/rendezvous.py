@@ -114,6 +114,7 @@ class Rendezvous(JobFeature):
             seed=self._publishing.checkpoints.seed,
             cause=job.features[FailedStartLog].newest_cause,
             launch=job.launch,
+            bucket=hard.bucket,
             hangs=hard.hangs,
             draining=any(report.signals for report in form.reports),
         )

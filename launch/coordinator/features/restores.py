@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
 from ftrain.comms.protocol.messages import NodeReport, RestorePlan
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
@@ -23,13 +23,20 @@ class Restores(JobFeature):
     def __init__(self, job: JobContext) -> None:
         super().__init__(job)
         config = job.spec.config
-        none_usable = partial(none_usable_text, job.directories.checkpoint_dir)
+        self._bucket = ""
         in_fleet = bool(config.fleet.coordinator)
-        self.policy = RestorePolicy(config.recovery, none_usable, in_fleet=in_fleet)
+        self.policy = RestorePolicy(config.recovery, self._none_usable, in_fleet=in_fleet)
         self.policy.bad_versions.withdraw(job.state.recovery.state.withdrawn)
         formation = job.machine.hard.formation
         self.policy.bad_versions.trusted = formation is not None and formation.restore.trusted
         self._step_s = 0.0
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """Name the bucket in messages about the checkpoints."""
+        self._bucket = store.name
+
+    def _none_usable(self, problems: Sequence[str]) -> str:
+        return none_usable_text(self._bucket or self._job.directories.checkpoint_dir, problems)
 
     def on_report(self, report: NodeReport) -> None:
         """Take the step time, and rule out a restore that has led to a failure."""
@@ -62,7 +69,7 @@ class Restores(JobFeature):
     def report_unusable(self, decision: RestoreDecision, plan: RestorePlan) -> None:
         """Warn of the checkpoints that a generation has passed over, unless the user knows."""
         if plan.version is not None and self.policy.should_report_unusable(decision):
-            folder = self._job.directories.store.directory
+            folder = self._bucket or self._job.directories.store.directory
             self._job.log.announce_warning(
                 not_all_usable_text(folder, decision.unusable, plan.version.step)
             )

@@ -11,6 +11,7 @@ from ftrain.checkpoint.protocol.marks import Mark
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, SpikeData, SpikeEvent
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
@@ -74,6 +75,11 @@ class RewindCheckpoints(JobFeature):
             return False
         self.update_steps = event.data.update_steps
         return is_known(event.data, self._job.log.summary.account.diagnosis.spikes)
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """Pin the checkpoints in the bucket."""
+        self._store = store
+        self._job.spawn(off_loop(self.pin, self._job.features[Publishing].checkpoints))
 
     def on_phase(self) -> None:
         """Ask for a checkpoint to go back to, as soon as the job trains."""

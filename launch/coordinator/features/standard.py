@@ -5,6 +5,7 @@ from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.checkpoint_timer import CheckpointTimer
 from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
+from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.failed_starts import FailedStartLog
 from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
 from ftrain.launch.coordinator.features.first_cause import FirstCause
@@ -49,6 +50,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     Publishing,
     RewindCheckpoints,
     Uploads,
+    DirectUploads,
     CheckpointTimer,
     # The start of a generation, and the save before a stop or a resize.
     Rendezvous,

@@ -182,7 +182,10 @@ class TimeLimit(JobFeature):
     def _upload_s(self) -> float:
         config = self._spec.config.checkpoint
         copied = self._observed.current.copied
-        return min(copied.took_s, config.remote_end_s) if copied and config.remote else 0.0
+        # A direct upload is the write itself.
+        if not (copied and config.remote) or self._machine.hard.bucket is not None:
+            return 0.0
+        return min(copied.took_s, config.remote_end_s)
 
     def _lead_s(self) -> float:
         """The time to reserve for a stop.  The write may be slower, or wait for an earlier one."""

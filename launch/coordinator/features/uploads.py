@@ -57,6 +57,11 @@ class Uploads(JobFeature):
         if self.copies is not None and not self._job.directories.store.rescued:
             self._job.spawn(self.copies.begin_fences())
 
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """There is nothing to copy any more."""
+        self.stop()
+        self.copies = None
+
     def stop(self) -> None:
         """Upload nothing more."""
         if self.copies is not None:

@@ -101,6 +101,7 @@ def directive_of(
             fence=flush.fence,
             full_copies=flush.full_copies,
             launch=hard.launch,
+            bucket=hard.bucket,
         )
     if phase in (Phase.STARTING, Phase.RUNNING) and hard.formation is not None:
         return Directive(hard.epoch, Order.RUN, addresses.apply(hard.formation, reports))

@@ -308,6 +308,7 @@ class FlushVersion:
     task: WriteTask | None = None
     full_copies: bool = False  # of replicated state; else only this node's stripe
     launch: str = ""  # as in the directive
+    bucket: str | None = None  # as in the directive
 
 
 @dataclass(frozen=True, slots=True)

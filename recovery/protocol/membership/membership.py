@@ -399,6 +399,10 @@ class Membership:
         """Ranks without snapshots have published ``version``, which counts as progress."""
         self._checkpoints.discovered(version)
 
+    def upload_directly(self, bucket: str) -> None:
+        """The nodes write all further checkpoints to the bucket, with this owner's token."""
+        self._journal.update(bucket=bucket)
+
     def measured(self, rates: MeasuredRates) -> None:
         """Store the rates, for this launch's next coordinator too."""
         self._journal.update(rates=rates)

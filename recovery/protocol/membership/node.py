@@ -776,7 +776,7 @@ class NodeMember:
             return  # answered, or being done
         self._flush_next = order
         self._flush_effect = FlushVersion(
-            *order[:2], directive.task, directive.full_copies, directive.launch
+            *order[:2], directive.task, directive.full_copies, directive.launch, directive.bucket
         )
         self._next_flush()
 

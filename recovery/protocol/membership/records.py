@@ -136,6 +136,7 @@ class MembershipHard:
     script: ScriptProgress = field(default_factory=ScriptProgress)
     trained_without_session: bool = False  # in any launch; no checkpoint of ftrain's shows that
     outage: Outage = field(default_factory=Outage)
+    bucket: str | None = None  # see Formation.bucket
 
     @staticmethod
     def of_launch(hard: MembershipHard | None, launch: str) -> MembershipHard:

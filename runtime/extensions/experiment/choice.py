@@ -20,7 +20,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.destination import rank_store
 from ftrain.comms.environment import RankEnvironment, TypedCommand
 from ftrain.comms.errors import NewStartError
 from ftrain.comms.generated import command_digests, is_same_command, job_ids
@@ -246,8 +246,9 @@ class Chooser:
         """Where its state is: "" for the planned restore, or else a manifest; None if nowhere."""
         if record is self._saved[-1] and self.reads_plan:
             return ""
-        found = DurableStore(self._directory).versions() if record.checkpoint else ()
-        return next((str(one.path) for one in found if one.key == record.checkpoint), None)
+        store = rank_store(self._environment.context, str(self._directory))
+        found = store.versions() if record.checkpoint else ()
+        return next((one.where for one in found if one.key == record.checkpoint), None)
 
     # ---- the choice
 
@@ -433,7 +434,7 @@ class Chooser:
             return 0
         seed: int | None = record.run_seed
         if not seed and record.checkpoint is not None:  # of an earlier version
-            seed = DurableStore(self._directory).seed(record.checkpoint[0])
+            seed = rank_store(context, str(self._directory)).seed(record.checkpoint[0])
         return seed if seed and seed != context.formation.seed else 0
 
     def _with_history(self, choice: Choice, own: Record | None) -> Choice:

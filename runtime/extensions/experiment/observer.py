@@ -7,12 +7,10 @@ import time
 import weakref
 from contextlib import nullcontext, suppress
 from functools import partial
-from itertools import islice
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
@@ -44,7 +42,6 @@ from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
 
 _POLL_S_MIN, _POLL_S_MAX = 0.02, 1.0
-_FILES_WATCHED = 4096
 
 
 class ExperimentObserver(StepObserver):
@@ -251,24 +248,23 @@ class ExperimentObserver(StepObserver):
         for index, one in enumerate(others):
             if previous.checkpoint and one.checkpoint and one.checkpoint not in keys:
                 with suppress(FtrainError):  # it only takes room
-                    DurableStore(self._experiment.claimed_directory()).pin(
-                        one.checkpoint, pinned=False
-                    )
+                    self._experiment.checkpoints().pin(one.checkpoint, pinned=False)
                     others[index] = replace(one, checkpoint=None)
         self._experiment.earlier = [*others, previous]
 
     def _await_checkpoint(self, step: int, barrier: RestoreBarrier) -> None:
         """Wait for the checkpoint while its files grow, or for a stop, which saves it too."""
-        folder, pause_s = Path(self._experiment.directory), _POLL_S_MIN
+        store = self._experiment.checkpoints()
+        pause_s = _POLL_S_MIN
         timeout_s = self._generation.environment.config.checkpoint.stall_timeout_s
         changed_s, stamp = time.monotonic(), 0
         while time.monotonic() < changed_s + timeout_s and not self._stops():
             with suppress(OSError, FtrainError):
-                manifests = any(folder.glob(f"*/{step}.json"))  # some may be of another history
-                if manifests and any(one.step == step for one in DurableStore(folder).versions()):
+                # Some manifests may be of another history.
+                manifests = any(found == step for _, found in store.published_keys())
+                if manifests and any(one.step == step for one in store.versions()):
                     return
-                files = islice(folder.glob(f"*/{step}/*.*"), _FILES_WATCHED)
-                if (now := sum(one.stat().st_mtime_ns for one in files)) != stamp:
+                if (now := store.write_progress(step)) != stamp:
                     changed_s, stamp = time.monotonic(), now
             barrier.report_progress()
             time.sleep(pause_s)  # a shared file system has no event to wait for
@@ -282,7 +278,7 @@ class ExperimentObserver(StepObserver):
         """The previous trainer's final record.  Pins its newest checkpoint."""
         identity = replace(previous.identity, weights=thinned(previous.identity.weights))
         previous = replace(previous, identity=identity, last_step=self._history.step)
-        store, key = DurableStore(self._experiment.claimed_directory()), previous.checkpoint
+        store, key = self._experiment.checkpoints(), previous.checkpoint
         try:
             key = next((one.key for one in store.versions() if previous.covers(one.step)), key)
             if key is not None:

@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.destination import rank_store
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
@@ -174,6 +174,10 @@ class Experiment(Owner):
         claim = context and claim_of(self.directory, context.formation.launch)
         return claim.path if claim else Path(self.directory)
 
+    def checkpoints(self) -> DurableStore:
+        """The job's checkpoints, which can't be changed once they are another job's."""
+        return rank_store(self.environment.context, str(self.claimed_directory()))
+
     def end(self, *, in_step: bool = False) -> None:
         """Training has finished, perhaps ``in_step``: with one that is yet to be counted.
 
@@ -254,10 +258,11 @@ class Experiment(Owner):
             raise PeerLostError("rank 0 has ended before it chose the state to restore")
         if not self.choice.path:
             return None
-        training, path = self._run.training, Path(self.choice.path)
+        training, path = self._run.training, self.choice.path
+        store = rank_store(self.environment.context, self.directory)
         readers = file_readers(self.environment.local_world_size)
         try:
-            with closing(LazyFiles(stated_version(path))) as files:
+            with closing(LazyFiles(store.stated(path))) as files:
                 found = FileRestoration(files, training.rank, readers=readers, progress=progress)
                 return restore(training, found, training.rank, training.topology())
         except (CorruptionError, RestoreError) as error:  # the planned state is not to blame
@@ -625,7 +630,7 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
     elif context is not None and context.smp_socket:
         step = version.step if (version := context.formation.restore.version) else -1
     else:
-        step = next((one.step for one in DurableStore(folder).versions()), -1)
+        step = next((one.step for one in rank_store(context, folder).versions()), -1)
     saved = [one for one in records.read_trainers(folder) if one.first_step < step]
     if not saved:
         request = context.formation.request if context else None

@@ -7,8 +7,9 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.destination import rank_store
 from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.history import (
     UNRECORDED,
@@ -67,7 +68,7 @@ class GroupHistory:
 
     def _keep(self, own: Position, fleet: Position) -> None:
         directory = self._place.checkpoint_dir
-        store = DurableStore(directory)
+        store = rank_store(rank_environment().context, directory)
         pinned = 0
         try:
             key = next((one.key for one in store.versions()), None) if directory else None
@@ -80,7 +81,7 @@ class GroupHistory:
                 pinned = key[1]
                 outcome = f"Its checkpoint of step {pinned} is pinned. {self._advice(key)}"
         except FtrainError as error:
-            outcome = f"Its checkpoint can't be pinned ({error}): copy {directory} now to keep it"
+            outcome = f"Its checkpoint can't be pinned ({error}): copy {store.name} now to keep it"
         common = own.common_step(fleet)
         text = (
             f"replica group {self._place.group} takes the fleet's state of step {fleet.step}, "

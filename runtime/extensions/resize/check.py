@@ -206,7 +206,7 @@ class ResizeCheck(StepObserver):
     def _store(self) -> DurableStore:
         owner = self._run.training.owner
         assert isinstance(owner, Experiment)
-        return DurableStore(owner.claimed_directory())
+        return owner.checkpoints()
 
     def _pin(self, check: Check) -> VersionKey | None:
         """On rank 0: pin the checkpoint that the resize began with, if it still exists."""

@@ -11,12 +11,10 @@ from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState, packed
 from ftrain.checkpoint.capture.live_parts import live_parts
+from ftrain.checkpoint.destination import rank_writer
 from ftrain.checkpoint.device import PageLock, gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
-from ftrain.checkpoint.storage.claim import claim_of
-from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext, RankEnvironment
 from ftrain.comms.errors import (
@@ -367,11 +365,9 @@ class SnapshotBackend:
         config, finite = self._context.config.checkpoint, self._finite
         if not config.enabled or (finite and (finite.alarm or finite.first_bad(tensors))):
             return False
-        pace = Pace(config.bytes_per_s_max / len(self._group.local_ranks))
-        folder = config.dir or f"{self.run_dir}/checkpoints"
-        store = DurableStore(folder, pace, claim_of(folder, self._context.formation.launch))
         identity = self._identity(VersionId(self.epoch, step), self._rank)
         try:
+            store = rank_writer(self._context, len(self._group.local_ranks))
             plan = plan_image(tensors, self._group.share, 0, self._config.chunk_bytes)
             small = packed(self.complete_small(step, small))
             write = partial(store.write_tensors, self.epoch, identity, plan)

@@ -24,6 +24,7 @@ from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState, packed
 from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.capture.slots import FinishRequest
+from ftrain.checkpoint.destination import rank_writer
 from ftrain.checkpoint.device import gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import DurableVersion
@@ -62,7 +63,7 @@ from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.step.budget.stalls import Stall
-from ftrain.runtime.step.restore.from_files import FileRestoration
+from ftrain.runtime.step.restore.from_files import FileRestoration, shared_downloads
 from ftrain.runtime.step.restore.restorer import file_readers, restore
 from ftrain.snapshot.memory import map_undumped
 from ftrain.snapshot.pages import SpillCheck, place_mapping
@@ -267,13 +268,17 @@ class StandaloneBackend:
 
     def _open_store(self, launch: str) -> None:
         config, folder = self._config, self._config.dir or f"{self.run_dir}/checkpoints"
-        # The limit is per node, and all of a node's ranks write at the same time.
-        pace = Pace(config.bytes_per_s_max / max(1, self._environment.local_world_size))
+        local_ranks = max(1, self._environment.local_world_size)
         self._claim = claim_of(folder, launch)
-        self._store = DurableStore(folder, pace, self._claim)
+        if context := self._environment.context:
+            self._store = rank_writer(context, local_ranks)
+        else:
+            # The limit is per node, and all of a node's ranks write at the same time.
+            pace = Pace(config.bytes_per_s_max / local_ranks)
+            self._store = DurableStore(folder, pace, self._claim)
         retention = Retention(config.keep_last, config.keep_every)
         self._publisher = Publisher(self._store, self._run_id, retention, on_warning=self._note)
-        if context := self._environment.context:
+        if context:
             self._publisher.seed = context.formation.seed
 
     # ---- Backend
@@ -339,7 +344,7 @@ class StandaloneBackend:
             self._note(f"the checkpoint of step {step} is not used: {problem or 'damaged'}")
         if count or damaged:
             problems = problems or ["another rank finds them damaged"]
-            raise RestoreError(none_usable_text(self._store.directory, problems))
+            raise RestoreError(none_usable_text(self._store.name, problems))
         return None
 
     def tell_resume(self) -> None:
@@ -448,9 +453,10 @@ class StandaloneBackend:
     ) -> tuple[dict[str, Any] | None, str]:
         """The small tree of a version that was put back; otherwise why it can't be."""
         if version is None:
-            return None, f"it is not in {self._store.directory} as this rank sees it"
+            return None, f"it is not in {self._store.name} as this rank sees it"
         rank, readers = self._environment.rank, file_readers(self._environment.local_world_size)
-        with closing(LazyFiles(version)) as files:
+        sharing = shared_downloads(self._store, state, self._environment.local_world_size)
+        with sharing, closing(LazyFiles(version)) as files:
             try:
                 source = FileRestoration(
                     files, rank, verify=self._config.verify, readers=readers, progress=progress
@@ -799,5 +805,5 @@ os.register_at_fork(after_in_child=_let_go_of_all)
 def _only_imported_text(newest: DurableVersion) -> str:
     return (
         f"step {newest.step} can't be restored, and all that is left to resume from is the "
-        f"imported model: to start over from that, move {newest.path} away and run the script again"
+        f"imported model: to start over from that, move {newest.where} away and run the script again"
     )

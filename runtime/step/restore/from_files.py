@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -11,12 +13,44 @@ import torch
 from ftrain.checkpoint.boxes import Box, hull
 from ftrain.checkpoint.formats.file_index import Holder
 from ftrain.checkpoint.formats.summary import name_hash
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
-from ftrain.checkpoint.tensors import StateTensor
+from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError
 from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.loading.progress import RestoreProgress
+from ftrain.runtime.state.sharding import ranks_of
+from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.restorer import Found, Restoration
+
+# Less replicated state than this is not worth passing all downloads through the disk.
+_REPLICATED_SHARE_MIN = 0.05
+
+
+@contextmanager
+def shared_downloads(store: DurableStore, state: TrainingState, local_ranks: int) -> Iterator[None]:
+    """While the block restores from a bucket, a host downloads replicated state only once."""
+    if store.is_local or not _has_local_replicas(state, local_ranks):
+        yield
+        return
+    store.download_cache = store.directory / "downloads"
+    try:
+        yield
+    finally:
+        # A restore returns only once all ranks have filled their tensors.
+        shutil.rmtree(store.download_cache, ignore_errors=True)
+
+
+def _has_local_replicas(state: TrainingState, local_ranks: int) -> bool:
+    nbytes: dict[str, int] = defaultdict(int)
+    for one in state.layout().tensors:
+        nbytes[one.share] += tensor_bytes(one.tensor)
+    replicated = 0
+    for share, size in nbytes.items():
+        nodes = [rank // local_ranks for rank in ranks_of(share)]
+        if nodes.count(state.rank // local_ranks) > 1:
+            replicated += size
+    return replicated > _REPLICATED_SHARE_MIN * sum(nbytes.values())
 
 
 class FileRestoration(Restoration):

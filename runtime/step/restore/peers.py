@@ -12,11 +12,12 @@ from functools import partial
 
 from ftrain.checkpoint.formats.header import ImageState
 from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.checkpoint.formats.segment_reader import ReadsAhead
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import CorruptionError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import NodePlace, RestorePlan, VersionId
 from ftrain.comms.transport.channel import Identity
-from ftrain.runtime.step.restore.restorer import Found, ReadsAhead
+from ftrain.runtime.step.restore.restorer import Found
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 from ftrain.snapshot.fetch import fetch_images
 from ftrain.snapshot.protocol.messages import ChunkId, Peer

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
-from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.destination import rank_store
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankContext, RankEnvironment
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
@@ -14,7 +13,7 @@ from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.from_files import FileRestoration
+from ftrain.runtime.step.restore.from_files import FileRestoration, shared_downloads
 from ftrain.runtime.step.restore.remote_copies import RemoteImages
 from ftrain.runtime.step.restore.restorer import Restoration, file_readers, restore
 
@@ -29,10 +28,12 @@ def restore_checkpoint(
 ) -> tuple[dict[str, Any], Restoration]:
     """Returns the state's non-tensor part, and the restoration, which knows what it repaired."""
     plan = context.formation.restore
-    version = stated_version(Path(plan.path))  # the coordinator has checked the files' sizes
     config = context.config.checkpoint
-    copies = RemoteImages(config.remote, version)
-    with closing(LazyFiles(version)) as files, closing(copies):
+    store = rank_store(context, config.dir)
+    version = store.stated(plan.path)  # the coordinator has checked the files' sizes
+    copies = RemoteImages(config.remote if store.is_local else "", version)
+    sharing = shared_downloads(store, state, local_ranks)
+    with sharing, closing(LazyFiles(version)) as files, closing(copies):
         readers = file_readers(local_ranks)
         restoration = FileRestoration(
             files, rank, copies, verify=config.verify, readers=readers, progress=progress

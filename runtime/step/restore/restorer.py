@@ -10,7 +10,6 @@ from __future__ import annotations
 import gc
 import math
 import os
-from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -28,7 +27,7 @@ from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Piece, Segment
-from ftrain.checkpoint.formats.segment_reader import Scratch
+from ftrain.checkpoint.formats.segment_reader import ReadsAhead, Scratch
 from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
@@ -87,14 +86,6 @@ class Source(Protocol):
     def read_into(
         self, chunk: int, homes: Sequence[Home], scratch: Scratch, *, verify: bool = True
     ) -> memoryview: ...
-
-
-class ReadsAhead(ABC):
-    """A source whose chunks take long to arrive, and which can fetch several at once."""
-
-    @abstractmethod
-    def announce(self, chunks: Sequence[int]) -> None:
-        """Announce the chunks that several threads will read next, in this order."""
 
 
 Found = Sequence["Source | CorruptionError"]
