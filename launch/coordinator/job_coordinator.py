@@ -15,12 +15,13 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from ftrain.comms.driver import BackgroundDriver
-from ftrain.comms.errors import FtrainError, RemoteProtocolError
+from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.files.disk_faults import obey_disk_faults
 from ftrain.comms.host.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
@@ -38,6 +39,7 @@ from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.events import EVENTS_FILE, LaunchEvent, parse_event
 from ftrain.launch.common.heartbeat import answer_heartbeats
+from ftrain.launch.common.save_messages import SaveRequest
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.features.base import Features
@@ -311,6 +313,9 @@ class Coordinator:
                     for feature in self.features:
                         feature.stop_requested()
                     self._add_to_batch(message)
+                elif isinstance(message, SaveRequest):
+                    for feature in self.features:
+                        feature.save_requested(message, partial(_reply, channel))
                 elif isinstance(message, NodeGone):
                     self._add_to_batch(message)
                 elif isinstance(message, JoinRequest):
@@ -319,6 +324,11 @@ class Coordinator:
                     raise RemoteProtocolError(f"{channel.peer} sent a {type(message).__name__}")
         finally:
             self.log.unwatch(channel)
+
+
+def _reply(channel: Channel, message: object) -> None:
+    with suppress(PeerLostError):
+        channel.post(message)
 
 
 def main() -> int:
