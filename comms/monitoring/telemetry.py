@@ -148,6 +148,7 @@ class Word(IntEnum):
     STEP_OFFSET = 138  # STEP minus the steps of the newest Session or trainer
     COMPLETE = 139  # 1 = that one has restored a state that has no step left
     FAULT_OFFSET = 140  # 1 + the STEP_OFFSET of the launch's first one with steps left; 0 = none
+    SAVE_ORDER = 141  # agent -> rank without snapshots: checkpoint this boundary or a later one
     SUCCEEDED_PID = 150  # the process has only its exit handlers and the exit with code 0 left
     COLLECTIVES_UNREAD = 160  # 1 = the tables lack what torch's flight recorder has
     GROUPS_READ = 161  # rows in the table of what it has shown

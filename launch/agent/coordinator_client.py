@@ -30,6 +30,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.agent.oversized import post_what_fits
 from ftrain.launch.common.leader_address import coordinator_channel
+from ftrain.launch.common.save_messages import SaveOrder
 from ftrain.launch.common.upload_orders import UploadCancel, UploadOrder
 
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.5
@@ -62,6 +63,7 @@ class CoordinatorClient:
         self.on_diagnosis: Callable[[_DiagnosisOrder], None] | None = None
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
         self.on_repair: Callable[[RepairOrder], None] | None = None
+        self.on_save: Callable[[SaveOrder], None] | None = None
         self.mtbf = NO_MTBF  # the newest that any coordinator has sent
         self._channel: Channel | None = None
         self._notices: list[Notice] = []
@@ -135,6 +137,8 @@ class CoordinatorClient:
             self.on_upload(message)
         elif isinstance(message, RepairOrder) and self.on_repair:
             self.on_repair(message)
+        elif isinstance(message, SaveOrder) and self.on_save:
+            self.on_save(message)
 
     def _send_notices(self) -> None:
         while self._notices and self.connected:

@@ -122,6 +122,7 @@ class Agent:
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots
         self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
+        self._coordinator.on_save = lambda order: ranks.order_checkpoint(order.step)
         self._effects: dict[type, Callable[[Any], None]] = {
             ForkRanks: self._fork,
             UpdatePeers: ranks.update_peers,

@@ -664,6 +664,11 @@ class RankRunner:
             group.keep = keep = progress.keep
             self._coordinator.notify("save", "", step=keep.step + 1, epoch=keep.epoch)
 
+    def order_checkpoint(self, step: int) -> None:
+        """Have ranks without snapshots write a checkpoint of ``step`` or a later one."""
+        if self.group is not None:
+            self.group.order_checkpoint(step)
+
     def hold(self, effect: HoldRanks) -> None:
         """Pause the ranks at their next step boundary."""
         if self.group is not None:

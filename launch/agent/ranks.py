@@ -458,6 +458,11 @@ class RankGroup:
             else:
                 rank.page[Word.PARK] = Park.ABORT
 
+    def order_checkpoint(self, step: int) -> None:
+        """Tell every rank to vote for a checkpoint, unless it has one of ``step`` or later."""
+        for rank in self.ranks:
+            rank.page[Word.SAVE_ORDER] = step
+
     def assume(self, mtbf: Mtbf) -> None:
         """Tell every rank the failure rate to choose its intervals for."""
         for rank in self.ranks:

@@ -24,6 +24,7 @@ The run directory:
 Checkpoints:
 
 - ``checkpoint_location.py``: resolves a run directory, checkpoint directory or object store URI.
+- ``save_messages.py``: the messages of a checkpoint that is requested from outside the script.
 - ``restorable.py``: describes the checkpoints on disk to the restore planner.
 - ``own_checkpoints.py``: finds a script's own checkpoints, and the arguments that load one.
 - ``remote_copies.py``: downloads checkpoints from an object store, and uploads them.

@@ -70,6 +70,7 @@ class Generation:
             telemetry_fd=environment.context.telemetry_fd if environment.context else -1,
         )
         self.polls.append(self.records.poll)
+        self.polls.append(functools.partial(_take_save_order, self.page, backend))
         self.records.on_loss = functools.partial(setattr, self.page, "loss")
         self.records.on_timed = functools.partial(_publish_step, self.page)
 
@@ -273,6 +274,14 @@ class Generation:
         page, self.page = self.page, TelemetryPage(-1)  # later writes must not reach the agent
         with suppress(BufferError):  # a view of the page is alive, and unmaps it when it is freed
             page.close()
+
+
+def _take_save_order(page: TelemetryPage, backend: Backend) -> None:
+    """The ranks get an order at different times, so it may be fulfilled already."""
+    if step := page[Word.SAVE_ORDER]:
+        page[Word.SAVE_ORDER] = 0
+        if step > page[Word.KEPT_STEP]:
+            backend.save()
 
 
 def _publish_step(page: TelemetryPage, median_s: float) -> None:

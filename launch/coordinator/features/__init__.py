@@ -14,6 +14,7 @@ Starting and saving:
 - ``publishing.py``: records fences; publishes, discovers and deletes checkpoints.
 - ``checkpoint_timer.py``: asks for the periodic checkpoints.
 - ``checkpoint_interval.py``: stretches the interval, and recommends one.
+- ``requested_saves.py``: serves ``ftrain save``, and other requests from outside the script.
 - ``save_requests.py``: asks for the script's checkpoints.
 - ``uploads.py``: copies checkpoints to the object store.
 - ``lost_directories.py``: stops a job whose directory is gone.

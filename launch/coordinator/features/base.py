@@ -11,6 +11,7 @@ from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, Notice, RestorePlan
 from ftrain.launch.common.events import Event
+from ftrain.launch.common.save_messages import SaveAnswer, SaveRequest
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.job_election import JobTerm
 from ftrain.launch.coordinator.job_log import JobLog
@@ -130,6 +131,9 @@ class JobFeature:
 
     def stop_requested(self) -> None:
         """A supervisor or the command line asks for a stop, which the next batch will begin."""
+
+    def save_requested(self, request: SaveRequest, reply: Callable[[SaveAnswer], None]) -> None:
+        """A supervisor or the command line asks for a checkpoint and its upload."""
 
     def on_report(self, report: NodeReport) -> None:
         """A node has reported.  The machine gets the report with the next batch."""

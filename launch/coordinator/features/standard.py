@@ -26,6 +26,7 @@ from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.rates import JobRates
 from ftrain.launch.coordinator.features.rendezvous import Rendezvous
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
+from ftrain.launch.coordinator.features.requested_saves import RequestedSaves
 from ftrain.launch.coordinator.features.restart_obstacles import RestartObstacles
 from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.rewinds import RewindCheckpoints
@@ -50,6 +51,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     RewindCheckpoints,
     Uploads,
     CheckpointTimer,
+    RequestedSaves,
     # The start of a generation, and the save before a stop or a resize.
     Rendezvous,
     OwnCheckpoints,

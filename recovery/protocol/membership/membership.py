@@ -269,6 +269,12 @@ class Membership:
         parking = self._in_place.parking
         return parking is not None and parking.reason is not Park.ROLLBACK
 
+    @property
+    def failed_request(self) -> str:
+        """Why the last failed checkpoint has failed; "" while a request for one is still open."""
+        commit = self._checkpoints.commit
+        return "" if commit.request.waits or commit.request.written else commit.error
+
     def absence(self, node: int) -> str:
         """Why a node does not count as present, such as "was lost: …"; "" if it is present."""
         return self._nodes.roster.absence(node)
