@@ -180,7 +180,7 @@ class CheckpointConfig:
     override_hyperparameters: bool = False  # a resume takes the script's changed optimizer settings
     mtbf_s: float = 0.0  # the job's mean time between failures; 0: from the run's history
     remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
-    remote_every_s: float = 1800.0
+    remote_every_s: float | None = None  # None: 1800, or less on machines that may vanish
     remote_every_steps: int = 0  # > 0: instead, the first checkpoint in each so many steps
     remote_keep_last: int = 2
     remote_keep_every: int = 0  # steps; 0: none but the last ones
@@ -192,6 +192,11 @@ class CheckpointConfig:
     def every_s(self) -> float:
         """The time between checkpoints, before any stretching."""
         return 300.0 if self.durable_every_s is None else self.durable_every_s
+
+    @property
+    def upload_every_s(self) -> float:
+        """The longest time between uploads."""
+        return 1800.0 if self.remote_every_s is None else self.remote_every_s
 
     @property
     def every_steps(self) -> int:

@@ -305,11 +305,14 @@ class Flusher:
         writing = self._writers = FileWriters(durable, flush.fence, version, writers, lanes, tell)
         total = cache(partial(bytes_to_write, views, writers))
         reporting = loop.create_task(report_progress(self._pace, self._answer, total))
+        process_s = time.process_time()
         try:
             files = await loop.run_in_executor(self._thread, writing.write, views)
             answer = Flushed(flush.version, version, flush.fence, tuple(files))
             nbytes = sum(file.nbytes for file in files)
             seconds, cpu_s = time.monotonic() - began_s, writing.cpu_s
+            if not durable.is_local:  # the storage client has threads of its own
+                cpu_s = time.process_time() - process_s
             self._on_written(Written(version, nbytes, seconds, cpu_s / (os.cpu_count() or 1)))
             if version in self._withdrawn:
                 why = f"step {version.step} was withdrawn"

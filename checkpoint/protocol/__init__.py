@@ -12,6 +12,8 @@ Checkpoints:
 
 - ``lineage.py``: decides which checkpoints belong to the run's history.
 - ``marks.py``: marks checkpoints that are bad, or that ``ftrain checkpoints rollback`` set aside.
+- ``upload_risk.py``: the time between uploads on machines that may vanish.
+- ``bucket_access.py``: a host's settings for direct uploads.
 - ``overflows.py``: decides when a loss scaler's skipped updates mean that learning has stopped.
 
 Marked checkpoints are not resumed, and do not count for retention. Each rank applies the overflow

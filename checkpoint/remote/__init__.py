@@ -19,6 +19,11 @@ Checkpoints:
 - ``upload.py``: compresses and uploads one rank's file.
 - ``fetch.py``: downloads a checkpoint into the checkpoint directory.
 
+Direct uploads, which the job's own processes make:
+
+- ``bucket.py``: the bucket in place of the checkpoint directory.
+- ``read_ahead.py``: downloads the ranges that a restore needs, in parallel and once for each host.
+
 Objects:
 
 - ``place.py``: the operations on objects under one URI, with retries.

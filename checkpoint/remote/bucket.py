@@ -111,7 +111,8 @@ class BucketStore(DurableStore):
     ) -> Fence:
         """See :meth:`DurableStore.begin_fence`."""
         fences = self.fences()
-        if fence in fences:
+        # A record with another parent is another job's, which begin_fences reports.
+        if fence in fences and fences[fence].ancestors[-1:] == ((parent,) if parent else ()):
             return fences[fence]
         record = next_fence(fence, parent, [one for one in fences.values() if one.fence < fence])
         seed = self.seed() if seed is None else seed

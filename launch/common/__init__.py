@@ -25,6 +25,7 @@ Checkpoints:
 
 - ``checkpoint_location.py``: resolves a run directory, checkpoint directory or object store URI.
 - ``save_messages.py``: the messages of a checkpoint that is requested from outside the script.
+- ``direct_uploads.py``: the file that says that a run's checkpoints are only in its bucket.
 - ``restorable.py``: describes the checkpoints on disk to the restore planner.
 - ``own_checkpoints.py``: finds a script's own checkpoints, and the arguments that load one.
 - ``remote_copies.py``: downloads checkpoints from an object store, and uploads them.

@@ -13,6 +13,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import VersionStore
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
 from ftrain.comms.job import read_job
+from ftrain.launch.common.direct_uploads import read_in_bucket
 from ftrain.launch.common.run_directory import group_directories
 
 _CHECKPOINTS = "checkpoints"  # in a run directory, unless checkpoint.dir says something else
@@ -108,6 +109,14 @@ def is_same_path(one: str | Path, other: str | Path) -> bool:
 def store_text(store: VersionStore) -> str:
     """The store for a message about a change: a directory's absolute path, without links."""
     return str(store.directory.resolve()) if isinstance(store, DurableStore) else store.name
+
+
+def follow_uploads(text: str) -> str:
+    """RUN_OR_URI, or the URI in place of a run that uploads its checkpoints directly."""
+    if is_address(text) or not os.path.isdir(text):
+        return text
+    found = read_in_bucket(_folders(Path(text))[0])
+    return text if found is None else copies_of(text) or found.place
 
 
 def copies_of(text: str) -> str:

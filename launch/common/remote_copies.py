@@ -102,6 +102,8 @@ class RemoteCopies:
         self._copied: VersionKey | None = None
         self._turn = 0  # of remote_every_steps: the newest that came
         self._due = asyncio.Event()
+        self._began_s = -math.inf  # of the newest copy
+        self._gap_s: float | None = None  # a checkpoint that comes this much later is copied
         self._running: asyncio.Task[Any] | None = None
         self._unswept = False  # older copies could not be removed, last time
         self._failing = ""  # kind of the newest failure; "": the newest copy went well
@@ -114,11 +116,12 @@ class RemoteCopies:
         self._running = asyncio.current_task()
         try:
             while True:
-                left_s, elapsed_s = self._config.remote_every_s - elapsed_s, 0.0
+                left_s, elapsed_s = self._config.upload_every_s - elapsed_s, 0.0
                 with suppress(TimeoutError):
                     async with asyncio.timeout(None if self._config.remote_every_steps else left_s):
                         await self._due.wait()
                 self._due.clear()
+                self._began_s = time.monotonic()
                 await self.copy_newest()
         finally:
             await self._client.close()
@@ -140,6 +143,13 @@ class RemoteCopies:
         if every and step // every != self._turn:
             self._turn = step // every
             self._due.set()
+        if self._gap_s is not None and time.monotonic() >= self._began_s + self._gap_s:
+            self._due.set()
+
+    def follow_checkpoints(self, every_s: float) -> None:
+        """Copy a checkpoint as soon as it is published, about every ``every_s``."""
+        # Checkpoints may have the same interval, and then come a little early or late.
+        self._gap_s = 0.75 * every_s
 
     async def begin_fences(self) -> None:
         """Record in the store where this generation resumes from, which hides what an earlier one
@@ -319,8 +329,8 @@ async def copy_last(
     node: int = 0,
     source: Path | None = None,
 ) -> None:
-    """Copy the newest version once the run is over, within ``checkpoint.remote_end_s``; a stop
-    signal ends it as well.  The job's other ``hosts`` may help this one, which is ``node``.
+    """Copy the newest version once the run is over, within ``checkpoint.remote_end_s``; Ctrl-C
+    ends it as well.  The job's other ``hosts`` may help this one, which is ``node``.
     ``source``: the path to ``folder`` through the job's claim."""
     loop = asyncio.get_running_loop()
 
@@ -367,18 +377,25 @@ async def copy_last(
 
 
 async def until_stopped(work: Coroutine[Any, Any, object], timeout_s: float) -> None:
-    """Run ``work``; raises TimeoutError, or CancelledError at a stop signal."""
+    """Run ``work``; raises TimeoutError, or CancelledError at Ctrl-C.
+
+    The other stop signals are ignored: a scheduler repeats them, and kills the job when it must.
+    """
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
     for number in _STOP_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # nohup, or a background job
-            loop.add_signal_handler(number, task.cancel)
+            loop.add_signal_handler(number, task.cancel if number == signal.SIGINT else _ignore)
     try:
         async with asyncio.timeout(timeout_s):
             await task
     finally:
         for number in _STOP_SIGNALS:
             loop.remove_signal_handler(number)
+
+
+def _ignore() -> None:
+    """Let the upload go on."""
 
 
 def store_client(

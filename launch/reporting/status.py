@@ -20,6 +20,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.messages import Mtbf, Repair
 from ftrain.launch.common.checkpoint_location import versions_folder
+from ftrain.launch.common.direct_uploads import read_in_bucket
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     FleetEvent,
@@ -452,6 +453,8 @@ def marked_checkpoints(path: Path, *, newer: bool = False) -> tuple[str, ...]:
 def _newest_checkpoint(path: Path) -> tuple[int, str]:
     """The newest checkpoint's step; or -1, and the first reason why none can be used."""
     try:
+        if in_bucket := read_in_bucket(versions_folder(path)):
+            return in_bucket.step, ""
         survey = DurableStore(versions_folder(path)).survey()
     except FtrainError:
         return -1, ""  # never launched, or the directory is gone

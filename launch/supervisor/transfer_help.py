@@ -66,7 +66,7 @@ class DownloadWatch:
 
 
 async def assist_last_upload(config: CheckpointConfig, node: int, say: Say) -> None:
-    """Upload a part of the last checkpoint, within ``remote_end_s`` and until a stop signal."""
+    """Upload a part of the last checkpoint, within ``remote_end_s`` and until Ctrl-C."""
     directory = Path(config.dir)
 
     async def work() -> None:

@@ -183,6 +183,8 @@ def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
     intervals = {"snapshot.every_steps", "snapshot.parity_lag_max", "detection.digest_every_steps"}
     chosen = {*intervals, "checkpoint.durable_every_s", "snapshot.overhead_max"}
+    chosen.add("checkpoint.remote_every_s")
+    assert resolve([]).checkpoint.upload_every_s == released["checkpoint.remote_every_s"]
     measured = dict.fromkeys(chosen & released.keys())
     assert resolve([]).snapshot.budget == SURFACES["f7c14eb"]["config"]["snapshot.overhead_max"]
     every_s = SURFACES["b39c49d"]["config"]["checkpoint.durable_every_s"]

@@ -17,6 +17,8 @@ Starting and saving:
 - ``requested_saves.py``: serves ``ftrain save``, and other requests from outside the script.
 - ``save_requests.py``: asks for the script's checkpoints.
 - ``uploads.py``: copies checkpoints to the object store.
+- ``direct_uploads.py``: sends checkpoints from memory straight to the object store instead.
+- ``upload_risk.py``: uploads early and often if the machines may vanish.
 - ``lost_directories.py``: stops a job whose directory is gone.
 
 Acting on trouble:

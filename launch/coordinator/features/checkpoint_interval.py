@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Self
 
 from ftrain.checkpoint.interval import Interval, best_interval_s, lost_share
@@ -45,6 +46,8 @@ class JobInterval(JobFeature):
         self._config = config
         self._announce = announce
         self.current = interval_of(config, launch)
+        # On machines that may vanish, each upload needs a checkpoint.
+        self.upload_every_s = math.inf
         # The slowest node's write time, by checkpoint.
         self._write_s: dict[VersionId | None, float] = {}
         self._cost_known = False
@@ -59,6 +62,11 @@ class JobInterval(JobFeature):
         interval._cost_known = bool(observed.written and observed.written.data.cost_s)
         return interval
 
+    @property
+    def every_s(self) -> float:
+        """The time from one checkpoint to the next."""
+        return min(self.current.every_s, self.upload_every_s)
+
     def on_notice(self, event: Event, node: int) -> None:
         """Take a write time, and advise if the cost was unknown when the launch began."""
         if isinstance(event, WrittenEvent):
@@ -70,7 +78,7 @@ class JobInterval(JobFeature):
     def give_advice(self) -> None:
         """Recommend another interval, if that would lose less time."""
         history = History.of(self._job.log.run_summary)
-        if advice := advise(self._config, history, self.current.every_s):
+        if advice := advise(self._config, history, self.every_s):
             self._announce(Notice("info", advice, {}))
 
     def hear(self, written: WrittenData) -> None:
@@ -95,7 +103,8 @@ class JobInterval(JobFeature):
         before = self.current
         self.current = interval or self.current
         if self.current.every_s != before.every_s:
-            self._announce(Notice("checkpoint_interval", self.current.text(), asdict(self.current)))
+            applied = replace(self.current, every_s=self.every_s)
+            self._announce(Notice("checkpoint_interval", applied.text(), asdict(self.current)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,7 +39,7 @@ class CheckpointTimer(JobFeature):
         written_s = await off_loop(job.features[Publishing].checkpoints.written_s)
         began_s = time.monotonic() - elapsed_s(job.launch, written_s)
         while True:
-            while (left_s := began_s + interval.current.every_s - time.monotonic()) > 0:
+            while (left_s := began_s + interval.every_s - time.monotonic()) > 0:
                 await asyncio.sleep(min(left_s, _POLL_S))
             job.input(job.machine.checkpoint_due)
             began_s = time.monotonic()

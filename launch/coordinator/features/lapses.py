@@ -231,7 +231,7 @@ class JobLapses(JobFeature):
                 newest=observed.copied_step,
                 start=min(first, began),
                 every_steps=max(every, config.remote_every_steps) if self._uploads else 0,
-                every_s=max(every_s, 0 if config.remote_every_steps else config.remote_every_s),
+                every_s=max(every_s, 0 if config.remote_every_steps else config.upload_every_s),
                 takes_s=takes_s[Tier.CHECKPOINT] + takes_s[Tier.UPLOAD],
             ),
         }

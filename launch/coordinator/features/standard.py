@@ -37,6 +37,7 @@ from ftrain.launch.coordinator.features.stalled_ranks import StalledRanks
 from ftrain.launch.coordinator.features.stalls import Stalls
 from ftrain.launch.coordinator.features.state_disk import StateDisk
 from ftrain.launch.coordinator.features.time_limit import TimeLimit
+from ftrain.launch.coordinator.features.upload_risk import UploadRisk
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.features.waits import JobWaits
 from ftrain.launch.coordinator.features.withdrawals import Withdrawals
@@ -52,6 +53,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     RewindCheckpoints,
     Uploads,
     DirectUploads,
+    UploadRisk,
     CheckpointTimer,
     RequestedSaves,
     # The start of a generation, and the save before a stop or a resize.

@@ -530,7 +530,8 @@ class Membership:
         if self._placement.vacancies and self._last_save.lacks_only_checkpoint:
             self._apply(self._last_save.finish_without_node())
         elif missing:
-            self._apply(self._placement.wait_for(missing))
+            handover = self._handovers.during_vacancy() if self._placement.vacancies else None
+            self._apply(handover or self._placement.wait_for(missing))
         elif not self._in_place.stopped(self._nodes.roster, self.hard.epoch):
             self._apply(Stay("waiting for the nodes to have no rank alive"))
         elif not (self._checkpoints.publishing or self._retry.running):

@@ -805,5 +805,6 @@ os.register_at_fork(after_in_child=_let_go_of_all)
 def _only_imported_text(newest: DurableVersion) -> str:
     return (
         f"step {newest.step} can't be restored, and all that is left to resume from is the "
-        f"imported model: to start over from that, move {newest.where} away and run the script again"
+        f"imported model: to start over from that, move {newest.where} away and run the script "
+        "again"
     )

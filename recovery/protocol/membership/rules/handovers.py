@@ -84,6 +84,16 @@ class Handovers:
         useful = self._nodes.with_useful_snapshots(self._nodes.roster.present())
         return self.save() if holders_of(useful) else None
 
+    def during_vacancy(self) -> HandOver | None:
+        """With direct uploads, save while the job waits for a lost node's replacement.
+
+        That completes an upload which the loss has interrupted, before more machines vanish.
+        """
+        if self._journal.hard.bucket is None:
+            return None
+        handover = self.try_to_save()
+        return handover if isinstance(handover, HandOver) else None
+
     def planned(self, plan: Handover | Obstacle) -> Decision:
         """Order the writes of ``plan``, if it has any."""
         journal = self._journal
