@@ -12,7 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ftrain.launch.common.checkpoint_location import is_address
+from ftrain.comms.errors import RunDirectoryError
+from ftrain.launch.common.checkpoint_location import follow_uploads, is_address
+from ftrain.launch.common.copied_runs import remote_conflict
 from ftrain.launch.supervisor.options import Parser
 from ftrain.runtime.integrations.interop.target import discard
 
@@ -84,6 +86,12 @@ def checkpoints(tokens: Sequence[str]) -> int:
     """Run a subcommand and return its exit code; raises FtrainError with a message for the user."""
     found = _parser().parse_args(tokens)
     run: Callable[[argparse.Namespace], int] = found.run
+    if (bucket := follow_uploads(found.place)) != found.place:
+        changes = run in (_prune, _rollback)
+        if changes and (conflict := remote_conflict(Path(found.place), bucket)):
+            raise RunDirectoryError(f"{conflict}: name the URI to change them all the same")
+        found.place = bucket
+        found.remote = False
     if not (is_address(found.place) or found.remote):
         return run(found)
     return run_interruptible(partial(run, found), partial(_tidy, found.out))
