@@ -74,7 +74,8 @@ class JobLapses(JobFeature):
         assert summary.latest is not None
         self._config = config
         self._machine = machine
-        self._store = DurableStore(directory)
+        self._directory = directory
+        self._bucket: DurableStore | None = None
         self._account = summary.latest.account
         self._observed = observed or SummaryObservations(summary)
         self._uploads = uploads
@@ -120,7 +121,7 @@ class JobLapses(JobFeature):
 
     def on_direct_uploads(self, store: DurableStore) -> None:
         """Each checkpoint is an upload, so those are no tier of their own."""
-        self._store = store
+        self._bucket = store
         self._uploads = None
 
     def on_report(self, report: NodeReport) -> None:
@@ -320,11 +321,12 @@ class JobLapses(JobFeature):
         return probe.result()
 
     def _try_writing(self) -> str:
+        store = self._bucket or DurableStore(self._directory)
         try:
-            self._store.try_writing()
+            store.try_writing()
         except (OSError, FtrainError) as error:
             why = getattr(error, "strerror", None) or error
-            return f"{self._store.name} can't be written to ({why})"
+            return f"{store.name} can't be written to ({why})"
         return ""
 
 

@@ -51,10 +51,10 @@ def held(rank, world, shards, whole=WHOLE):
     return found
 
 
-def image(tensors, rank, world, local):
+def image(tensors, rank, world, local, chunk_bytes=4096):
     node = rank // local
     group = GroupView(rank, world, node, tuple(range(node * local, (node + 1) * local)))
-    plan = plan_image(tensors, group.share, 100, 4096)
+    plan = plan_image(tensors, group.share, 100, chunk_bytes)
     buffer = bytearray(plan.total_bytes)
     writer = ImageWriter(buffer, plan, ImageIdentity("run", "ab", VERSION, rank, world, node, 1))
     writer.begin(encode_tree({"rank": rank}))
