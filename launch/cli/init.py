@@ -17,6 +17,7 @@ _EXAMPLES = Path(ftrain.__file__).with_name("examples")
 _EXTRAS = {
     "slurm": ("a batch script", "clusters/*.sbatch", ""),
     "kubernetes": ("manifests for a Job and for Kubeflow", "clusters/*.yaml", "kubernetes"),
+    "skypilot": ("a managed job for spot machines", "clusters/skypilot/*.yaml", ""),
     "monitoring": ("Prometheus rules and a Grafana dashboard", "monitoring/*.*", "monitoring"),
 }
 _LAUNCH = "ftrain launch --config-name ftrain.yaml faults=kill_rank faults.at_step=50 train.py"
