@@ -44,7 +44,7 @@ spec:
           operator: In
           values: [75]
       - action: FailJob
-        onExitCodes: # a wrong command line, or a bug that each restart repeats
+        onExitCodes: # a wrong command line, a bug that each restart repeats, or `ftrain stop`
           containerName: node
           operator: In
           values: [2, 70]

@@ -69,6 +69,8 @@ end_before=$(last_end)
 
 requeued=false
 requeue() {
+    # After `ftrain stop` the job stays stopped, even if its save has failed.
+    [[ $(last_end) != "$end_before" && $(last_end) = *'"by_user":true'* ]] && return
     for _ in 1 2 3 4 5; do # the controller may be busy
         if $requeued || scontrol requeue "$SLURM_JOB_ID"; then
             requeued=true
@@ -132,7 +134,7 @@ at_time_limit() {
 }
 
 nodes_left=$(job_info %D)
-if $cancelled || ((code == 0)); then
+if $cancelled || ((code == 0 || code == 79)); then # 79: `ftrain stop`
     :
 elif ((${nodes_left:-SLURM_JOB_NUM_NODES} < SLURM_JOB_NUM_NODES)); then
     requeue

@@ -5,6 +5,7 @@
 
 - ``commands.py``: the entry point, which chooses the subcommand.
 - ``newest_run.py``: finds the run when a command is given no run directory.
+- ``durations.py``: parses an option's time, such as ``10m``.
 
 Before a run:
 
@@ -14,6 +15,10 @@ Before a run:
 - ``check_site.py``: ``ftrain check-site`` tests the network between two sites.
 - ``site_estimates.py``: estimates a fleet's transfer times from that test.
 - ``notify.py``: ``ftrain notify`` sends a test notification.
+
+During a run:
+
+- ``save_and_stop.py``: ``ftrain save`` and ``ftrain stop``.
 
 Testing recovery:
 

@@ -26,6 +26,8 @@ Fault-tolerant training of PyTorch scripts.
   explore [--budget 10m] -- [launch options] train.py [its arguments]
                          search a job for cascading failures (ftrain explore --help)
   status [RUN_DIR]       show a run's processes and progress (--json, --watch)
+  save RUN_DIR           have a running job write a checkpoint and upload it
+  stop RUN_DIR           have a running job save and stop, and keep schedulers from restarting it
   inject RUN_DIR kind=sigkill rank=1
                          inject a fault into a running job
   report [RUN_DIR]       summarize a run's failures and recoveries (--html, --parquet, ...)
@@ -134,6 +136,18 @@ def _status(tokens: Sequence[str]) -> int:
     return show_status(found.run_dir, as_json=found.json)
 
 
+def _save(tokens: Sequence[str]) -> int:
+    from ftrain.launch.cli.save_and_stop import request_command
+
+    return request_command("save", tokens)
+
+
+def _stop(tokens: Sequence[str]) -> int:
+    from ftrain.launch.cli.save_and_stop import request_command
+
+    return request_command("stop", tokens)
+
+
 def _inject(tokens: Sequence[str]) -> int:
     parser = Parser(
         prog="ftrain inject",
@@ -208,4 +222,6 @@ _COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "check-site": _check_site,
     "notify": _notify,
     "init": _init,
+    "save": _save,
+    "stop": _stop,
 }

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import re
 import shutil
 import signal
 import sys
@@ -16,6 +14,7 @@ from ftrain.comms.errors import ConfigError, RunDirectoryError, UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FaultConfig, FtrainConfig
+from ftrain.launch.cli.durations import seconds
 from ftrain.launch.exploration.explorer import Explorer, Settings
 from ftrain.launch.reporting.exploration import FOUND, NONE_FOUND
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
@@ -26,7 +25,6 @@ from ftrain.recovery.protocol.exploration.probes import INJECTABLE
 REPORT_FILE = "report.html"
 _EXIT_CODES = {NONE_FOUND: 0, FOUND: 1}
 _EXIT_INCONCLUSIVE, _EXIT_INTERRUPTED = 3, 130
-_UNITS_S = {"": 1, "s": 1, "m": 60, "h": 3600}
 _PIPED_EVERY_S = 30.0
 
 
@@ -64,8 +62,8 @@ def explore_command(tokens: Sequence[str]) -> int:
         request=request,
         config=config,
         faults=_faults(found.faults, config),
-        budget_s=_seconds("--budget", found.budget),
-        settle_s=0.0 if found.settle is None else _seconds("--settle", found.settle),
+        budget_s=seconds("--budget", found.budget),
+        settle_s=0.0 if found.settle is None else seconds("--settle", found.settle),
         directory=_new_directory(found.out, request, config),
     )
     return _explore(settings, as_json=found.json)
@@ -124,13 +122,6 @@ def _is_interrupted(run: Callable[[], None]) -> bool:
     finally:
         sys.unraisablehook = usual_hook
     return False
-
-
-def _seconds(option: str, text: str) -> float:
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text, re.ASCII)
-    if found is None or not 0 < float(found[1]) < math.inf:
-        raise UsageError(f"{option} needs a time above 0 such as 90s, 10m or 2h, not '{text}'")
-    return float(found[1]) * _UNITS_S[found[2]]
 
 
 def _faults(text: str | None, config: FtrainConfig) -> list[str]:

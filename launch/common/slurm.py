@@ -20,6 +20,7 @@ class Allocation:
 
     def __init__(self) -> None:
         self.job_id = variable("SLURM_JOB_ID")
+        self.requeues = _number(variable("SLURM_RESTART_COUNT"))
         self.nodes = _number(variable("SLURM_JOB_NUM_NODES"))
         self.end_s: float = _number(variable("SLURM_JOB_END_TIME"))  # Slurm 23.02 and later
 

@@ -40,6 +40,7 @@ from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.events import EVENTS_FILE, LaunchEvent, parse_event
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.save_messages import SaveRequest
+from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.features.base import Features
@@ -312,6 +313,8 @@ class Coordinator:
                 if isinstance(message, StopRequest):
                     for feature in self.features:
                         feature.stop_requested()
+                        if message.cause == USER_STOP:
+                            feature.user_stopped()
                     self._add_to_batch(message)
                 elif isinstance(message, SaveRequest):
                     for feature in self.features:

@@ -39,6 +39,7 @@ def ended(code):
 
 
 TRAINED, WARNED = events.RunningEvent(first_step=10), stop("SIGUSR1 at node 1")
+USER_FAILED = events.EndEvent(data={"exit_code": 1, "by_user": True})
 REQUEUED = {
     "saved": (75, [TRAINED, WARNED, saved(20)], {}),
     "slow last save": (1, [TRAINED, saved(100), WARNED], {}),
@@ -53,6 +54,8 @@ REQUEUED = {
 }
 NOT_REQUEUED = {
     "complete": (0, [TRAINED, WARNED, saved(20)], {}),
+    "ftrain stop": (79, [TRAINED, WARNED, saved(20), ended(79)], {"NODES": 0}),
+    "ftrain stop, unsaved": (1, [TRAINED, WARNED, saved(20), USER_FAILED], {"NODES": 0}),
     "bug": (1, [TRAINED, saved(20)], {}),
     "no time limit": (1, [TRAINED, saved(20)], {"END": "NONE"}),
     "lost directory": (1, [saved(20), stop("its directory is lost")], {}),

@@ -11,6 +11,8 @@ from launch_checks import Expected, check_launch
 from launching import INTERVAL, wait_for
 from slurm_cluster import SlurmCluster
 
+from ftrain.launch.cli import main
+
 pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
@@ -229,3 +231,20 @@ def test_the_script_for_replica_groups_survives_a_node(run):
     run.ends("COMPLETED", restarts=0)
     check_launch(run.folder, run.shown, Expected())
     assert (run.folder / "weights-n0").read_text() == (run.folder / "weights-n2").read_text()
+
+
+def test_a_job_that_the_user_has_stopped_stays_stopped_and_a_new_one_resumes(run):
+    run.submit()
+    run.trains(generations=1)
+    assert main(["save", str(run.run_dir), "--timeout=2m"]) == 0
+    assert main(["stop", str(run.run_dir), "--timeout=2m"]) == 0
+    run.ends("FAILED", restarts=0)
+    run.hurry()
+    run.slurm.run("scontrol", "requeue", run.number)
+    run.ends("FAILED", restarts=1)
+    assert run.job["ExitCode"] == "79:0"
+    run.submit()
+    run.ends("COMPLETED", restarts=0)
+    assert run.exit_codes() == [79, 0]
+    assert run.events("running")[-1]["first_step"] == run.steps()[-1] + 1
+    assert weights_in(run.folder) == undisturbed_weights()

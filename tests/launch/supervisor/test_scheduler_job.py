@@ -84,3 +84,38 @@ def test_without_a_job_id_a_repeated_failure_keeps_exit_code_1(scheduled):
     assert scheduled(job_id="").exit_code(1, repeats=True) == 1
     assert scheduled().exit_code(1, repeats=False) == 1
     assert scheduled().exit_code(1, repeats=True) == 70
+
+
+def stop(job, code):
+    job.stopped_by_user = True
+    code = job.exit_code(code, repeats=False)
+    asyncio.run(job.record(RecordedEnd(code, "run", "1"), pytest.fail))
+    return code
+
+
+@pytest.mark.parametrize("code", [1, 75, 79])
+def test_the_users_stop_is_final_for_its_job_even_if_the_save_fails(scheduled, code):
+    assert stop(scheduled(), code) == 70
+    with pytest.raises(RunEndedError, match="ftrain stop"):
+        scheduled().raise_if_ended()
+    scheduled(job_id="b").raise_if_ended()
+    scheduled(job_id="").raise_if_ended()
+
+
+def test_a_run_that_finishes_during_the_users_stop_is_finished(scheduled):
+    assert stop(scheduled(), 0) == 0
+    assert not scheduled().recorded_end().by_user
+
+
+def test_under_slurm_the_users_stop_holds_only_for_requeues(scheduled, monkeypatch):
+    def allocation(job, requeues):
+        monkeypatch.setenv("SLURM_JOB_ID", str(job))
+        monkeypatch.setenv("SLURM_RESTART_COUNT", str(requeues))
+        return scheduled(job_id="")
+
+    assert stop(allocation(7, 2), 75) == 79
+    allocation(7, 2).raise_if_ended()
+    allocation(8, 3).raise_if_ended()
+    with pytest.raises(RunEndedError) as raised:
+        allocation(7, 3).raise_if_ended()
+    assert raised.value.end.exit_code == 79
