@@ -48,9 +48,9 @@ groups:
       - alert: FtrainRunFailed
         # The second part is for a launch that has failed before it could name its run.
         expr: >-
-          ftrain:run_exit_code > 0 != 75
+          ftrain:run_exit_code > 0 != 75 != 79
           or (
-            last_over_time(ftrain_exit_code[1d]) > 0 != 75
+            last_over_time(ftrain_exit_code[1d]) > 0 != 75 != 79
             unless on (job, instance) last_over_time(ftrain_run_info[1d])
           )
         labels: {severity: critical}

@@ -19,6 +19,7 @@ The run directory:
 - ``telemetry_log.py``: ``telemetry.jsonl``, the recorded inputs of the diagnosis rules.
 - ``rank_logs.py``: finds a rank's logs, and compares the tracebacks in them.
 - ``status_file.py``: a file that shows a process's state to ``ftrain status`` on any host.
+- ``user_requests.py``: the requests of ``ftrain save`` and ``ftrain stop``, and their answers.
 - ``waits.py``: reports what a process waits for, in events, on the terminal and in a file.
 
 Checkpoints:

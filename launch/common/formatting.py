@@ -11,7 +11,13 @@ from ftrain.comms.errors import UsageError
 
 _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kMGTP]?)(i?)B?")
-_ENDS = {0: "done", 1: "failed", 75: "stopped and saved", 130: "forced to stop"}
+_ENDS = {
+    0: "done",
+    1: "failed",
+    75: "stopped and saved",
+    79: "stopped by the user",
+    130: "forced to stop",
+}
 _AGES = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))
 
 

@@ -9,6 +9,7 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import CTRL_C, RankFailure
 from ftrain.launch.common.earlier_run import new_run_advice
 from ftrain.launch.common.rank_logs import rank_log_directory
+from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.membership.effects import EndJob
@@ -89,7 +90,8 @@ def _advice(job: JobSpec, end: EndJob, launch: LaunchSummary, *, saved: bool, pa
         return _LOCAL_NODES_ADVICE if shares_gpus else ""
     if saved:
         told = "the next launch" in end.reason or launch.restart_obstacles
-        is_given_up = job.config.launch.run == "new" and f"({CTRL_C})" in end.reason
+        by_hand = any(f"({cause})" in end.reason for cause in (CTRL_C, USER_STOP))
+        is_given_up = job.config.launch.run == "new" and by_hand
         command = "the same command without --new" if is_given_up else "the same command"
         return "" if told else f"; {command} resumes from there"
     if job.config.launch.resume_from:

@@ -37,7 +37,7 @@ from ftrain.launch.reporting.rounds import diloco_text, read_diloco
 from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import step_numbers, trainers_of
-from ftrain.recovery.protocol.membership.records import EXIT_SAVED
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED, EXIT_STOPPED
 from ftrain.recovery.protocol.membership.roster import name_nodes
 
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
@@ -96,7 +96,7 @@ def _group_row(group: Path, launches: Sequence[LaunchSummary]) -> tuple[str, ...
     end, step = "running", "-"
     if (past := read_status(group).past) is not None:
         end = "none recorded" if past.exit_code is None else end_text(past.exit_code)
-        saved = past.exit_code == EXIT_SAVED and past.durable_step >= 0
+        saved = past.exit_code in (EXIT_SAVED, EXIT_STOPPED) and past.durable_step >= 0
         # A group may have been given steps that it never made itself.
         step = str(past.durable_step if saved else max(past.step, past.durable_step))
     incidents = sum(launch.account.incidents for launch in launches)

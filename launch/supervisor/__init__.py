@@ -25,6 +25,7 @@ Supervising:
 - ``metrics.py``: holds the metrics port, and keeps the exporter running.
 - ``notifying.py``: starts the notification sender, and decides which host reports the end.
 - ``host_status.py``: keeps rewriting this host's status file, for ``ftrain status``.
+- ``user_commands.py``: obeys and answers ``ftrain save`` and ``ftrain stop``.
 - ``waits.py``: shows what the job and this host wait for.
 
 Several hosts:

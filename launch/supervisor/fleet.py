@@ -25,6 +25,7 @@ from ftrain.comms.environment import (
     SECRET_VARIABLE,
     default_run_dir,
     etcd_password_from_environment,
+    job_id_from_environment,
     secret_from_environment,
     user_threads,
 )
@@ -47,6 +48,7 @@ from ftrain.launch.common.fleet_store import etcd_options
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.common.notifications import Run, notification, post
 from ftrain.launch.common.script import Script
+from ftrain.launch.common.user_requests import Reply, UserAnswer
 from ftrain.launch.reporting.report import groups_text
 from ftrain.launch.reporting.status import fleet_unsaved_text, left_behind_text, read_status
 from ftrain.launch.supervisor.fleet_network import shared_port
@@ -54,10 +56,12 @@ from ftrain.launch.supervisor.metrics import metrics_listener, start_exporter
 from ftrain.launch.supervisor.notifying import report_fleet_end
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service
+from ftrain.launch.supervisor.scheduler_job import EXIT_REPEATED
 from ftrain.launch.supervisor.subreaper import in_own_process
+from ftrain.launch.supervisor.user_commands import user_requests
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import assign_faults
-from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
+from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED, EXIT_STOPPED
 
 _END_S = 3.0  # for the coordinator to let another one take its place
 _FORCED_S = 10.0  # for groups to end once they are forced to
@@ -182,6 +186,8 @@ class FleetSupervisor:
         self._codes: dict[int, int] = {}  # exit codes of the groups that have ended
         self._ended_early: list[int] = []  # exit codes of groups that no stop had come to
         self._stopping = False
+        self._stopped_groups: set[int] = set()  # by `ftrain stop`
+        self._user_stops: dict[str, Reply] = {}  # of the whole fleet, by the request's id
 
     async def run(self, metrics: socket.socket | None = None) -> int:
         """Run the fleet until its last group has ended; returns the exit code."""
@@ -200,6 +206,7 @@ class FleetSupervisor:
             exporter = start_exporter(self._processes, metrics, jobs, self._job.directory)
             coordinating = self._processes.spawn(self._run_coordinator(coordinator, job_path))
             self._processes.spawn(self._watch_claim(coordinator))
+            self._processes.spawn(self._watch_user_stops())
             for number in self._groups:
                 self._processes.spawn(self._run_group(number))
             error_code = await self._processes.exit_code
@@ -209,6 +216,9 @@ class FleetSupervisor:
             self._console.close()
             lost, unsaved = self._claims.lost, ""  # then the logs there are not this launch's
             code = error_code or (EXIT_FAILED if lost else self._summarize())
+            saved = {number for number, one in self._codes.items() if one == EXIT_SAVED}
+            if code == EXIT_SAVED and (self._user_stops or saved <= self._stopped_groups):
+                code = EXIT_STOPPED
             with suppress(FtrainError, OSError):
                 folders = [*map(self._directory, self._codes)]
                 unsaved = "" if lost else fleet_unsaved_text(self._run_dir, folders)
@@ -216,7 +226,24 @@ class FleetSupervisor:
             await exporter.serve_exit_code(code)
             if unsaved:
                 self._console.line(f"ftrain: {unsaved}", "lapse")
-            return code
+            answer = UserAnswer("all groups have ended", code in (0, EXIT_STOPPED), exits=True)
+            for reply in self._user_stops.values():
+                await off_loop(reply.end, answer)
+            is_final = code == EXIT_STOPPED or (code and self._user_stops)
+            return EXIT_REPEATED if is_final and job_id_from_environment() else code
+
+    async def _watch_user_stops(self) -> None:
+        """``ftrain stop`` asks the running groups itself.  Stop the others, and restart none."""
+        directory = Path(self._job.directory)
+        async for request_id, request in user_requests(directory):
+            if request_id in self._user_stops or not await self._may_restart():
+                continue
+            self._user_stops[request_id] = Reply(directory, request_id)
+            self._user_stops[request_id].tell("waiting for the groups to end")
+            self._stopping = True
+            for number, service in self._groups.items():
+                if self._directory(number).name not in request.groups:
+                    service.stop(signal.SIGUSR1)
 
     async def _watch_claim(self, coordinator: Service) -> None:
         """Keep the coordinator out of a lost directory.  Each group watches its own."""
@@ -354,6 +381,9 @@ class FleetSupervisor:
             how = f"its launch ended ({child.ended})"
             self._console.line(f"ftrain: group {number}: {how}: it is started again", "warning")
             post(notification(self._subject(number), "incident", f"{how}: it is started again"))
+        if code == EXIT_STOPPED:
+            self._stopped_groups.add(number)
+            code = EXIT_SAVED
         if not self._stopping:
             self._ended_early.append(code)
         self._codes[number] = code

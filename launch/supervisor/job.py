@@ -54,7 +54,9 @@ from ftrain.launch.common.leader_address import (
     coordinator_channel,
 )
 from ftrain.launch.common.run_directory import RunDirectory
+from ftrain.launch.common.save_messages import SaveAnswer
 from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
+from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.reporting.hosts import exit_code_of_others, other_coordinator
 from ftrain.launch.reporting.trainers import read_step_numbers
 from ftrain.launch.supervisor.host_status import HostStatus
@@ -63,16 +65,22 @@ from ftrain.launch.supervisor.notifying import end_reason, report_job_end, repor
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, SchedulerJob
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
+from ftrain.launch.supervisor.user_commands import UserCommands
 from ftrain.launch.supervisor.waits import HostWaits
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.injector import missed_faults
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
-from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
+from ftrain.recovery.protocol.membership.records import (
+    EXIT_FAILED,
+    EXIT_FORCED,
+    EXIT_SAVED,
+    EXIT_STOPPED,
+)
 from ftrain.snapshot.protocol.rescue import RESCUE_S_MAX
 
 USAGE = 2
 # With these an agent ends only when the job is over.
-_FINAL_CODES = (0, EXIT_SAVED, EXIT_FORCED)
+_FINAL_CODES = (0, EXIT_SAVED, EXIT_STOPPED, EXIT_FORCED)
 _GRACE_AFTER_END_S = 5.0  # for agents to end their ranks and themselves, once the job is over
 _END_NOTICE_S = 0.3  # for the coordinator's notice that the job is over, when an agent was faster
 _COORDINATOR_LEASES = 2  # of silence, until it is replaced: nobody needs its memory
@@ -130,6 +138,7 @@ class JobSupervisor:
         self._status = HostStatus(job, job_path, directory.record)
         self._listener = listener
         self._scheduled = scheduled
+        self.commands = UserCommands(job, job_path, scheduled, self._stop_by_user)
         self._processes = ProcessSupervisor(console)
         self._agents: list[Service] = []
         self._agent_codes: list[int] = []  # of agents that exited because the job is over
@@ -153,7 +162,7 @@ class JobSupervisor:
         self._epoch = 0  # of this host's last ranks, once it has given up
         self._coordinator: Service | None = None
         self.saw_end = False
-        self.interrupted = False  # by Ctrl-C
+        self.interrupted = False  # by Ctrl-C or `ftrain stop`
         self.repeats = False  # the job has ended with a failure that other hosts would repeat
         self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
         checkpoint = job.config.checkpoint
@@ -166,6 +175,7 @@ class JobSupervisor:
         try:
             async with self._processes.running(self._stop):
                 self._out, self._err = self._relay(1), self._relay(2)
+                self.commands.start()
                 report_job_start(self._job)
                 if note := requeue_note(self._job):
                     self._console.line(f"ftrain: {note}")
@@ -220,7 +230,8 @@ class JobSupervisor:
         if self._rescue_text:
             lines = {kind: f"{line}; {self._rescue_text}" for kind, line in lines.items()}
         job_over = self.saw_end or self.led_last or (alone and not self._host_only)
-        self._status.end(code, end_reason(code, lines, alone=alone), job_over=job_over)
+        self.commands.end_text = end_reason(code, lines, alone=alone)
+        self._status.end(code, self.commands.end_text, job_over=job_over)
         if unsaved := self._console.unsaved:
             lines = {kind: f"{line}; {unsaved}" for kind, line in lines.items()}
         report_job_end(
@@ -397,6 +408,23 @@ class JobSupervisor:
         agent.stop(signal.SIGTERM)
         self._processes.spawn(self._stop_limit(grace_s, "this node was not drained"))
 
+    def _stop_by_user(self) -> None:
+        """``ftrain stop`` stops the whole job, also in a drain, and makes another stop final."""
+        if self._scheduled.stopped_by_user:
+            return
+        self._scheduled.stopped_by_user = True
+        self.interrupted = True
+        if self._processes.finished:
+            return
+        if not (self._agents or self._served):
+            self._console.line(f"ftrain: {USER_STOP}: this host leaves before it has joined a job")
+            self._processes.finish(EXIT_SAVED)
+            return
+        if self._pending.stop is None:
+            self._console.line(f"ftrain: saving and stopping ({USER_STOP})")
+            self._processes.spawn(self._stop_limit(self._job.config.launch.stop_grace_s))
+        self._send(StopRequest(USER_STOP))
+
     async def _drained(self, node: int, incarnation: int) -> None:
         if self._processes.finished:
             return
@@ -447,6 +475,7 @@ class JobSupervisor:
                         channel.post(self._join_request())
                     for message in self._pending.messages():
                         channel.post(message)
+                    self.commands.connected(channel)
                     await self._listen(channel)
             except AuthenticationError as error:
                 self._processes.fail(str(error), error.exit_code)
@@ -460,7 +489,7 @@ class JobSupervisor:
                     outage = _Outage(loop.time(), launch.rejoin_timeout_s, _REJOIN_KEY)
             if not self._joins:
                 self._waits.own.update([Wait("coordinator", _OWN_COORDINATOR)])
-            elif not self._processes.finished and (end := self._scheduled.recorded_end()):
+            elif not self._processes.finished and (end := self._recorded_end()):
                 self._console.line(f"ftrain: {end.text}")
                 self.launch = end.launch
                 self.saw_end = True
@@ -471,6 +500,14 @@ class JobSupervisor:
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, 0.5)
+
+    def _recorded_end(self) -> RecordedEnd | None:
+        """The end that another host has recorded.  After a user's stop, this host still saves."""
+        end = self._scheduled.recorded_end()
+        if end is not None and end.by_user:
+            self._stop_by_user()
+            return None
+        return end
 
     def _join_request(self) -> JoinRequest:
         job = self._job
@@ -587,10 +624,14 @@ class JobSupervisor:
             message = await channel.receive()
             if isinstance(message, JoinAnswer):
                 await self._join(message)
+            if isinstance(message, SaveAnswer):
+                self.commands.hear(message)
             if not isinstance(message, Notice):
                 continue
             if message.kind == "wait":
                 self._waits.hear(message)
+            elif message.kind == USER_STOP:
+                self._stop_by_user()
             elif message.kind == COORDINATOR_HOST:
                 leader = {cast("int", message.data["node"]): message.text}
                 self._console.hosts = leader | own_name(self._job)
@@ -603,6 +644,9 @@ class JobSupervisor:
                 self.led_last, self.saw_end = coordinates_here(self._job), True
                 self.repeats = bool(message.data.get("repeats"))
                 self._processes.finish(code if isinstance(code, int) else EXIT_FAILED)
+                self.commands.saved_step = cast("int | None", message.data.get("saved_step"))
+                if message.data.get("by_user"):
+                    self._stop_by_user()
             else:
                 if message.kind == "error" and not self._job.config.fleet.directory:
                     self._console.show_unsaved()  # so that the error is the last line

@@ -23,12 +23,12 @@ from ftrain.launch.common.host_names import own_name, with_hosts
 from ftrain.launch.common.joining import is_spread
 from ftrain.launch.common.notifications import Ending, Notification, Run, notification, post
 from ftrain.launch.supervisor.rendezvous import scheduler_index
-from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED
+from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED, EXIT_STOPPED
 
 if TYPE_CHECKING:
     from ftrain.launch.notify.receivers import Receiver
 
-_KINDS = {0: "finished", EXIT_SAVED: "stopped", EXIT_FORCED: "stopped"}
+_KINDS = {0: "finished", EXIT_SAVED: "stopped", EXIT_STOPPED: "stopped", EXIT_FORCED: "stopped"}
 _KILLED = "`ftrain launch` was killed or has crashed"
 
 _receivers: list[Receiver] = []  # of the sender that this launch has started

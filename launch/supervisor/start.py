@@ -95,6 +95,7 @@ from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, S
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
 from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_upload
+from ftrain.launch.supervisor.user_commands import rendezvous_check
 from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
@@ -244,7 +245,7 @@ def _launch_job(
         if config.store.endpoints:
             config = with_own_address(config, notes)
         secret, place, etcd = meet_other_hosts(
-            request, config, run_dir, notes, stack, scheduled.raise_if_ended
+            request, config, run_dir, notes, stack, rendezvous_check(run_dir, scheduled)
         )
         config = _with_launch(config, node_rank=place.node_rank, run_id=place.run_id)
     else:
@@ -494,6 +495,8 @@ async def _run(
         run_handoff(job.config).clear()
     if not job.config.fleet.directory:  # else the fleet's supervisor decides
         console.show_unsaved()
+    elsewhere = supervisor.saw_end and not supervisor.led_last
+    await supervisor.commands.finish(code, supervisor.launch, uploads_elsewhere=elsewhere)
     return scheduled.exit_code(code, repeats=supervisor.repeats)
 
 

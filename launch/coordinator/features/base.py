@@ -132,6 +132,9 @@ class JobFeature:
     def stop_requested(self) -> None:
         """A supervisor or the command line asks for a stop, which the next batch will begin."""
 
+    def user_stopped(self) -> None:
+        """The user has run ``ftrain stop``.  The job may be ending for another cause already."""
+
     def save_requested(self, request: SaveRequest, reply: Callable[[SaveAnswer], None]) -> None:
         """A supervisor or the command line asks for a checkpoint and its upload."""
 

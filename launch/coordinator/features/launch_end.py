@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 
 from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
 from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.coordinator.features.publishing import Publishing
@@ -18,12 +20,25 @@ from ftrain.recovery.protocol.membership.records import (
     EXIT_FAILED,
     EXIT_FORCED,
     EXIT_SAVED,
+    EXIT_STOPPED,
     failure_repeats,
 )
 
 
 class LaunchEnd(JobFeature):
     """Performs the machine's ``EndJob``.  The supervisors exit when they get its last notice."""
+
+    _by_user = False
+
+    def user_stopped(self) -> None:
+        """Tell all supervisors now, so that they know it even if this host is lost."""
+        if not self._by_user:
+            self._by_user = True
+            self._job.log.show(Notice(USER_STOP, "", {}))
+
+    def notices(self) -> Sequence[Notice]:
+        """Tell a supervisor that has missed the user's stop."""
+        return [Notice(USER_STOP, "", {})] if self._by_user else []
 
     def effects(self) -> EffectHandlers:
         """End in a task, because the work on the checkpoints takes time."""
@@ -80,6 +95,12 @@ class LaunchEnd(JobFeature):
         if failed:  # after the summary, because users and schedulers look at the last line
             job.log.announce(Notice("error", text, {}))
         last = Notice("end", text.removeprefix("ftrain: "), {"exit_code": code})
+        if hard.durable is not None:
+            last.data["saved_step"] = hard.durable.step
+        if code and (self._by_user or hard.stop_cause == USER_STOP):
+            # Batch scripts take the code from the event log, and requeue after 75.
+            last.data["exit_code"] = EXIT_STOPPED if code == EXIT_SAVED else code
+            last.data["by_user"] = True
         if failure_repeats(hard, job.spec.config.launch.max_restarts):
             last.data["repeats"] = True
         await job.log.announce_last(last, job.log.files)

@@ -27,6 +27,7 @@ from ftrain.recovery.protocol.membership.script_progress import ScriptProgress, 
 
 EXIT_FAILED = 1
 EXIT_SAVED = 75  # EX_TEMPFAIL: saved, run me again
+EXIT_STOPPED = 79  # in place of 75 after `ftrain stop`: saved, but don't run me again
 EXIT_FORCED = 130
 _NEW_STARTS_MAX = 3  # in a launch; a further one counts as a failure
 _HANG_KINDS = (FailureKind.GIL, FailureKind.STALL, FailureKind.DESYNC)

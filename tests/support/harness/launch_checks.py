@@ -59,7 +59,9 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
         others = (e for job in jobs if job is not events for e in job if e["kind"] == "published")
         saved_by_others = max((event["version"]["step"] for event in others), default=0)
         formations = {e["formation"]["epoch"]: e["formation"] for e in events if "formation" in e}
-        failed = any(e["kind"] == "end" and e["data"]["exit_code"] not in (0, 75) for e in events)
+        failed = any(
+            e["kind"] == "end" and e["data"]["exit_code"] not in (0, 75, 79) for e in events
+        )
         lapses = (*expected.lapses, "final") if failed else expected.lapses
         for event in events:
             if event["kind"] == "lapse":
