@@ -1,27 +1,35 @@
-"""An object as a file to read anywhere in, as segment files are read."""
+"""An object as a random-access file, as segment files are read."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
+from ftrain.checkpoint.remote.backends.interface import OpenObject
 from ftrain.checkpoint.remote.pieces import piece_names
 from ftrain.checkpoint.remote.place import Place
-from ftrain.checkpoint.remote.trouble import is_bare_refusal
+from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.checkpoint.storage.files import Seen, unseen
 from ftrain.comms.errors import CorruptionError
 
-_RANGE_BYTES = 4 * 1024 * 1024  # of one request: each is a copy in pyarrow's memory
+_RANGE_BYTES = 4 * 1024 * 1024  # of one request, which the client holds in its own memory
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class _Piece:
-    name: str
     start: int
     stop: int
-    opened: tuple[int, Any]  # the number of a client, and its pyarrow file
+    file: OpenObject
+
+
+@dataclass(frozen=True, slots=True)
+class _Range:
+    """One request, and the buffers that it fills."""
+
+    file: OpenObject
+    offset: int
+    targets: list[memoryview]
 
 
 class RemoteFile:
@@ -49,49 +57,58 @@ class RemoteFile:
             raise CorruptionError(f"{self.where} is missing: take another copy")
 
     def read_into(self, offset: int, parts: Sequence[memoryview], seen: Seen = unseen) -> None:
-        """See :class:`~ftrain.checkpoint.storage.files.ReadableFile`."""
-        if offset + sum(map(len, parts)) > self.nbytes:
+        """Fill ``parts`` with parallel requests.  Small parts share a request."""
+        stop = offset + sum(map(len, parts))
+        if stop > self.nbytes:
             raise CorruptionError(f"{self.where} ends too early: it is cut off")
-        for whole in parts:
-            for start in range(0, len(whole), _RANGE_BYTES):
-                part = whole[start : start + _RANGE_BYTES]
-                self._place.again(f"reading {self.where}", partial(self._read, offset, part))
-                seen(part)
-                offset += len(part)
+        ranges = list(self._ranges(offset, stop, iter(parts)))
+        if len(ranges) == 1:
+            self._fetch(ranges[0])
+        else:
+            self._place.side_by_side(self._fetch, ranges)
+        for part in parts:
+            seen(part)
 
     def close(self) -> None:
         """Close it."""
         for piece in self._pieces:
-            piece.opened[1].close()
+            piece.file.close()
 
     def _open_next(self, name: str) -> _Piece | None:
         try:
-            client, file = self._place.client_number, self._place.open_reading(name)
+            file = self._place.open_reading(name)
         except FileNotFoundError:
             return None
-        return _Piece(name, self.nbytes, self.nbytes + int(file.size()), (client, file))
+        return _Piece(self.nbytes, self.nbytes + file.size(), file)
 
-    def _read_piece(self, piece: _Piece, nbytes: int, offset: int) -> Any:
-        (client, file), newest = piece.opened, self._place.client_number
-        if client == newest:
-            try:
-                return file.read_at(nbytes, offset)
-            except OSError as error:
-                if not is_bare_refusal(error):  # else opening it again finds the reason
-                    raise
-        file = self._place.open_reading(piece.name)
-        piece.opened = newest, file  # the old file closes when no thread reads it any more
-        return file.read_at(nbytes, offset)
-
-    def _read(self, offset: int, buffer: memoryview) -> None:
+    def _ranges(self, start: int, stop: int, parts: Iterator[memoryview]) -> Iterator[_Range]:
+        rest = memoryview(b"")
         for piece in self._pieces:
-            first, stop = max(offset, piece.start), min(offset + len(buffer), piece.stop)
-            if first >= stop:
-                continue
-            try:
-                content = self._read_piece(piece, stop - first, first - piece.start)
-            except FileNotFoundError:
-                raise CorruptionError(f"{self.where} is missing: take another copy") from None
-            if len(content) != stop - first:
-                raise CorruptionError(f"{self.where} ends too early: it is cut off")
-            buffer[first - offset : stop - offset] = content
+            end = min(stop, piece.stop)
+            for at in range(max(start, piece.start), end, _RANGE_BYTES):
+                missing = min(_RANGE_BYTES, end - at)
+                targets = []
+                while missing:
+                    rest = rest or next(parts)
+                    target = rest[:missing]
+                    targets.append(target)
+                    rest = rest[len(target) :]
+                    missing -= len(target)
+                yield _Range(piece.file, at - piece.start, targets)
+
+    def _fetch(self, wanted: _Range) -> None:
+        with self._place.read_slots:
+            content = self._place.again(f"reading {self.where}", partial(self._request, wanted))
+            for target in wanted.targets:
+                copy_bytes(target, content[: len(target)])
+                content = content[len(target) :]
+
+    def _request(self, wanted: _Range) -> memoryview:
+        nbytes = sum(map(len, wanted.targets))
+        try:
+            content = memoryview(wanted.file.read_at(nbytes, wanted.offset))
+        except FileNotFoundError:
+            raise CorruptionError(f"{self.where} is missing: take another copy") from None
+        if len(content) != nbytes:
+            raise CorruptionError(f"{self.where} ends too early: it is cut off")
+        return content

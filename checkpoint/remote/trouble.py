@@ -23,46 +23,31 @@ from ftrain.comms.errors import (
 
 _T = TypeVar("_T")
 _DETAIL_CHARACTERS_MAX = 200
-_NEEDS_CHECKSUM_OFF = re.compile(r"HTTP status 411|MISSING_CONTENT_LENGTH|MissingContentLength")
-_SDK_ERROR = re.compile(r"AWS Error (?P<what>.*)", re.DOTALL)
 
-# By what pyarrow's messages contain: it raises OSError for nearly everything.  In this order.
-_MISSING = re.compile(
-    r"NO_SUCH_BUCKET|NoSuchBucket|INVALID_BUCKET_NAME|bucket does not exist", re.I
-)
+# By the messages of backends/responses.py and of pyarrow, in this order.
 _WRONG_REGION = re.compile(
     r"HTTP status 301|PermanentRedirect|AuthorizationHeaderMalformed|IllegalLocationConstraint"
-    r"|bucket is located in"
 )
-_FULL = re.compile(
-    r"quota|InsufficientStorage|INSUFFICIENT_STORAGE|StorageFull|HTTP status 507|No space left",
-    re.I,
-)
+_MISSING = re.compile(r"NoSuchBucket|InvalidBucketName|ContainerNotFound")
+_FULL = re.compile(r"quota|InsufficientStorage|StorageFull|HTTP status 507|No space left", re.I)
 _REFUSED = re.compile(
-    r"ACCESS_DENIED|SIGNATURE_DOES_NOT_MATCH|INVALID_ACCESS_KEY|INVALID_CLIENT_TOKEN"
-    r"|UNRECOGNIZED_CLIENT|INVALID_SIGNATURE|MISSING_AUTHENTICATION|NOT_INITIALIZED"
-    r"|EXPIRED|TIME_TOO_SKEWED|INVALID_TOKEN|HTTP status 40[13]|PERMISSION_DENIED|UNAUTHENTICATED"
+    r"HTTP status 40[13]|no credentials: |AccessControlException"
     r"|ExpiredToken|InvalidToken|TokenRefreshRequired"  # S3 sends these with HTTP status 400
-    r"|AccessControlException|Could not create a OAuth2 access token"
     r"|UnsupportedAlgorithm"  # what rclone's server says to a request without a signature
 )
 _UNREACHABLE = re.compile(
-    r"NETWORK_CONNECTION|curlCode|REQUEST_TIMEOUT|timed out|Connection refused|ConnectException"
-    r"|could ?n.t connect|UNAVAILABLE|UnknownHostException",
+    r"network error|RequestTimeout|timed out|Connection refused|ConnectException"
+    r"|UnknownHostException",
     re.I,
 )
-_BUSY = re.compile(
-    r"SLOW_DOWN|THROTTL|INTERNAL_FAILURE|INTERNAL_ERROR|SERVICE_UNAVAILABLE|HTTP status 5\d\d", re.I
-)
+_BUSY = re.compile(r"SlowDown|InternalError|HTTP status (409|429|5\d\d)")
+_THROTTLED = "HTTP status 429"  # its message may speak of a quota
 _CREDENTIALS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-    "gs": "GOOGLE_APPLICATION_CREDENTIALS",
-    "gcs": "GOOGLE_APPLICATION_CREDENTIALS",
+    **dict.fromkeys(("gs", "gcs"), "GOOGLE_APPLICATION_CREDENTIALS"),
+    **dict.fromkeys(("az", "abfs", "abfss"), "AZURE_STORAGE_ACCOUNT_KEY, or a managed identity"),
 }
-_UNEXPLAINED = re.compile(
-    r"(ACCESS_DENIED|HTTP status 40[03]\)) during (Head|Get)Object|Failed to flush response stream"
-)
-_PLAIN_HTTP = "wrong version number"  # what TLS says when the answer is none of its own
+_PLAIN_HTTP = "InvalidContentType"  # what TLS says when the answer is none of its own
 _NO_HADOOP = re.compile(r"Unable to load lib(jvm|hdfs)")
 _FULL_NUMBERS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _REFUSED_NUMBERS = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
@@ -74,14 +59,12 @@ class WrongRegionError(StoreMissingError):
 
 @contextmanager
 def explained(place: str) -> Iterator[None]:
-    """Turn what pyarrow says into an :class:`ObjectStoreError` of the right kind."""
-    from pyarrow import ArrowException
-
+    """Turn a backend's OSError into an :class:`ObjectStoreError` of the right kind."""
     try:
         yield
     except FtrainError:
         raise
-    except (OSError, ArrowException) as error:
+    except OSError as error:
         raise translate_error(place, error) from error
 
 
@@ -99,7 +82,7 @@ def translate_error(place: str, error: BaseException) -> ObjectStoreError:
         return StoreMissingError(
             f"the bucket of {place} does not exist ({detail}): make it, or correct the URI"
         )
-    if number in _FULL_NUMBERS or _FULL.search(text):
+    if number in _FULL_NUMBERS or (_FULL.search(text) and _THROTTLED not in text):
         return StoreFullError(f"{place} is full ({detail}): make room there, or raise its quota")
     if number in _REFUSED_NUMBERS or _REFUSED.search(text):
         return StoreRefusedError(f"{place} refuses access ({detail}): {_give_access(place)}")
@@ -109,23 +92,19 @@ def translate_error(place: str, error: BaseException) -> ObjectStoreError:
             advice += " or AWS_ENDPOINT_URL"
         if _PLAIN_HTTP in text:
             advice = "if it has no TLS, write scheme=http into the URI"
+        elif "InvalidCertificate" in text:
+            advice = "name the certificate of the server's CA in SSL_CERT_FILE"
+        elif place.startswith("file:"):
+            advice = "check the mount"
         return StoreUnreachableError(f"{place} can't be reached ({detail}): {advice}")
     if _BUSY.search(text):
         return StoreUnreachableError(f"{place} can't serve now ({detail}): try again later")
     advice = "look at the store and at the URI"
-    if _NEEDS_CHECKSUM_OFF.search(text):
-        advice = "set AWS_REQUEST_CHECKSUM_CALCULATION=when_required for it"
+    if "Object Lock" in text:
+        advice = "set AWS_CHECKSUM_ALGORITHM=sha256"
     elif _NO_HADOOP.search(text):
         advice = "install Java and Hadoop's libhdfs, and set JAVA_HOME, HADOOP_HOME and CLASSPATH"
     return ObjectStoreError(f"{place} can't be used ({detail}): {advice}")
-
-
-def is_bare_refusal(error: OSError) -> bool:
-    """Whether S3 refused a request, and the reason is lost.
-
-    The answer to HEAD has no body.  For GET, pyarrow receives it in the buffer meant for the data.
-    """
-    return bool(_UNEXPLAINED.search(str(error)))
 
 
 def _give_access(place: str) -> str:
@@ -143,10 +122,7 @@ def _give_access(place: str) -> str:
 def error_detail(error: BaseException) -> str:
     """The telling part of a message, in one line."""
     text = str(error)
-    sdk = _SDK_ERROR.search(text)
-    if sdk:
-        text = sdk["what"]
-    elif isinstance(error, OSError) and error.strerror:
+    if isinstance(error, OSError) and error.strerror:
         text = error.strerror
     lines = text.strip().splitlines() or [type(error).__name__]
     return lines[0][:_DETAIL_CHARACTERS_MAX].rstrip(" .")

@@ -55,7 +55,7 @@ def upload(
     def attempt() -> tuple[str, int]:
         with writer.attempt():
             written = copy_segment(source, writer.write, compress=True)
-            if place.abandoned is not None and place.size(manifest) is not None:
+            if place.size(manifest) is not None:
                 raise StateError(f"{place.where(manifest)} was published by another node meanwhile")
             return written
 

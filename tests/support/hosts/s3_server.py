@@ -1,8 +1,11 @@
-"""rclone's S3 server on loopback: a real one, which checks signatures, and which can be killed.
+"""Real S3 servers on loopback, which can be paused and killed, and a proxy for them.
 
-It serves the folders in a folder as buckets.  What it does not show: consistency, limits and speed
-of a real store, and folder marks: pyarrow puts an empty object "folder/" whenever it removes
-something, and this server then sees no more of that folder until it is started again.
+- ``S3Server`` (fixture ``s3``) is rclone. It checks signatures and keeps objects as files, but
+  ignores the conditions of writes.
+- ``ConditionalS3Server`` (fixture ``conditional_s3``) is moto. It enforces the conditions, but
+  checks no signatures and keeps objects in memory.
+
+Neither shows the consistency, limits or speed of a cloud's store.
 """
 
 from __future__ import annotations
@@ -13,18 +16,21 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import sysconfig
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import cycle
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 KEY, SECRET = "tester", "not-much-of-a-secret"
-_START_S_MAX = 20.0
+_START_S_MAX = 60.0
 _FIRST_PORT = 10_000 + os.getpid() % 100 * 190  # workers of pytest have ranges of their own
 _PORTS = cycle(range(_FIRST_PORT, _FIRST_PORT + 190))
 
@@ -33,7 +39,6 @@ ENVIRONMENT = {
     "AWS_SECRET_ACCESS_KEY": SECRET,
     "AWS_REGION": "us-east-1",
     "AWS_EC2_METADATA_DISABLED": "true",
-    "AWS_REQUEST_CHECKSUM_CALCULATION": "when_required",  # else this server answers 411
 }
 
 
@@ -67,11 +72,14 @@ class S3Server:
         """A URI for a bucket and prefix here."""
         return f"s3://{path}?endpoint_override=127.0.0.1:{self.port}&scheme=http"
 
+    def command(self) -> list[str]:
+        """The server's command line."""
+        command = [rclone(), "serve", "s3", str(self.folder), "--addr", f"127.0.0.1:{self.port}"]
+        return [*command, "--auth-key", f"{KEY},{SECRET}", "--config", "", *self._options]
+
     def start(self) -> None:
         """Start it; returns when it listens."""
-        command = [rclone(), "serve", "s3", str(self.folder), "--addr", f"127.0.0.1:{self.port}"]
-        command += ["--auth-key", f"{KEY},{SECRET}", "--config", "", *self._options]
-        self._process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
+        self._process = subprocess.Popen(self.command(), stderr=subprocess.DEVNULL)
         deadline = time.monotonic() + _START_S_MAX
         while True:
             try:
@@ -109,20 +117,64 @@ class S3Server:
         self._process.send_signal(signal.SIGCONT)
 
 
+class ConditionalS3Server(S3Server):
+    """Has a bucket called ``bucket``, which is empty after each start. ``folder`` stays empty."""
+
+    def command(self) -> list[str]:
+        return [sys.executable, "-I", str(Path(__file__).with_name("moto_s3.py")), str(self.port)]
+
+
+@dataclass
+class Traffic:
+    """The requests that a gateway has forwarded, and the bytes in their bodies."""
+
+    requests: int = 0
+    downloaded: int = 0
+    uploaded: int = 0
+
+
+class _Proxy(ThreadingHTTPServer):
+    request_queue_size = 256
+
+    def handle_error(self, request, client_address) -> None:
+        if not isinstance(sys.exception(), ConnectionError):  # clients get killed, and cancel
+            super().handle_error(request, client_address)
+
+
+def endpoint_of(uri: str) -> str:
+    """A URI's server as a value for AWS_ENDPOINT_URL, which may differ between a job's hosts."""
+    return "http://" + parse_qs(urlsplit(uri).query)["endpoint_override"][0]
+
+
 Refusal = tuple[int, dict[str, str]] | tuple[int, dict[str, str], str]  # status, headers, code
 
 
 @contextmanager
 def gateway(
-    server: S3Server, path: str, refuse: Callable[[str, str, Message], Refusal | None]
+    server: S3Server,
+    path: str,
+    refuse: Callable[[str, str, Message], Refusal | None] = lambda *request: None,
+    *,
+    loses_answer: Callable[[str, str, Message], object] = lambda *request: False,
+    traffic: Traffic | None = None,
 ) -> Iterator[str]:
-    """The URI of a proxy on loopback; ``refuse`` gets each request's method, path and headers."""
+    """The URI of a proxy on loopback; ``refuse`` gets each request's method, path and headers.
+
+    So does ``loses_answer``, once the server has acted. To count one host's downloads, give it a
+    gateway of its own, with a ``traffic``.
+    """
+    counted = traffic or Traffic()
+    lock = threading.Lock()
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"  # to answer "Expect: 100-continue"
 
         def forward(self) -> None:
-            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.close_connection = True
+            length = int(self.headers.get("Content-Length", 0))
+            body = self.rfile.read(length)
+            if len(body) < length:
+                return
             if refusal := refuse(self.command, self.path, self.headers):
                 status, headers, *code = refusal
                 content = b""
@@ -134,6 +186,12 @@ def gateway(
                     upstream.request(self.command, self.path, body, dict(self.headers))
                     answer = upstream.getresponse()
                     status, headers, content = answer.status, dict(answer.headers), answer.read()
+                with lock:
+                    counted.requests += 1
+                    counted.downloaded += len(content)
+                    counted.uploaded += len(body)
+                if loses_answer(self.command, self.path, self.headers):
+                    return
             self.send_response_only(status)
             for name, value in headers.items():
                 if name.lower() != "transfer-encoding":
@@ -144,7 +202,7 @@ def gateway(
 
         do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as proxy:
+    with _Proxy(("127.0.0.1", 0), Handler) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, args=(0.01,))
         thread.start()
         try:

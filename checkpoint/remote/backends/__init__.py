@@ -1,0 +1,12 @@
+"""The storage clients behind ``Place``, which adds the retries and the typed errors.
+
+- ``interface.py``: what ``Place`` needs of a backend.
+- ``folders.py``: ``file://`` and ``hdfs://``, through pyarrow.
+- ``bucket.py``: S3, GCS and Azure, through obstore.
+- ``multipart.py``: uploads an object in parallel parts.
+- ``responses.py``: extracts the server's response from obstore's exceptions.
+- ``plain_http.py``: the two S3 requests that obstore can't make.
+- ``s3.py``, ``gcs.py``, ``azure.py``: each cloud's URIs and credentials.
+- ``options.py``: the URI options that the clouds share.
+- ``timeouts.py``: a timeout for calls that have none.
+"""
