@@ -276,3 +276,14 @@ def s3(tmp_path: Path, s3_credentials: None) -> Iterator[S3Server]:
     server.start()
     yield server
     server.kill()
+
+
+@pytest.fixture
+def conditional_s3(tmp_path: Path, s3_credentials: None) -> Iterator[S3Server]:
+    """Like ``s3``, but the server enforces conditional writes, and its objects are not files."""
+    from s3_server import ConditionalS3Server
+
+    server = ConditionalS3Server(tmp_path / "served")
+    server.start()
+    yield server
+    server.kill()
