@@ -27,6 +27,9 @@ OPTIONAL_FEATURES = (
     *("unsaved_values", "warm_spares", "worker_signals"),
 )
 
+# The choices of spot.cloud, with the usual time from a preemption notice to the machine's end.
+SPOT_NOTICE_S = {"off": 0.0, "ec2": 120.0, "google": 30.0, "azure": 30.0, "other": 0.0}
+
 
 def public_name(name: str) -> str:
     """What the manual calls a stored key or fault kind."""
@@ -177,7 +180,7 @@ class CheckpointConfig:
     override_hyperparameters: bool = False  # a resume takes the script's changed optimizer settings
     mtbf_s: float = 0.0  # the job's mean time between failures; 0: from the run's history
     remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
-    remote_every_s: float = 1800.0
+    remote_every_s: float | None = None  # None: 1800, or less on machines that may vanish
     remote_every_steps: int = 0  # > 0: instead, the first checkpoint in each so many steps
     remote_keep_last: int = 2
     remote_keep_every: int = 0  # steps; 0: none but the last ones
@@ -189,6 +192,11 @@ class CheckpointConfig:
     def every_s(self) -> float:
         """The time between checkpoints, before any stretching."""
         return 300.0 if self.durable_every_s is None else self.durable_every_s
+
+    @property
+    def upload_every_s(self) -> float:
+        """The longest time between uploads."""
+        return 1800.0 if self.remote_every_s is None else self.remote_every_s
 
     @property
     def every_steps(self) -> int:
@@ -394,6 +402,24 @@ class StoreConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SpotConfig:
+    """``spot``: preemptible machines, and the cloud whose notices are polled."""
+
+    cloud: str = "off"  # off | ec2 | google | azure | other (only SIGTERM; nothing is polled)
+    endpoint: str = ""  # http://HOST[:PORT] of a mock or proxy; "": the cloud's metadata service
+
+    @property
+    def preemptible(self) -> bool:
+        """Whether the machines may be taken away, together with their disks."""
+        return self.cloud != "off"
+
+    @property
+    def notice_s(self) -> float:
+        """The cloud's usual notice period; 0 if no notices are polled."""
+        return SPOT_NOTICE_S[self.cloud]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FtrainConfig:
     """The whole configuration, as ranks and other processes receive it."""
 
@@ -410,4 +436,5 @@ class FtrainConfig:
     fleet: FleetConfig = field(default_factory=FleetConfig)
     diloco: DilocoConfig = field(default_factory=DilocoConfig)
     store: StoreConfig = field(default_factory=StoreConfig)
+    spot: SpotConfig = field(default_factory=SpotConfig)
     seed: int = 0
