@@ -1,7 +1,8 @@
-"""Bytes that each node uploads of a checkpoint.
+"""Bytes that each node uploads of a checkpoint, and the rate of an upload.
 
     python benchmarks/upload.py --nodes 4
     python benchmarks/upload.py --run-dir RUN    # of a job with checkpoint.remote
+    python benchmarks/upload.py --rate           # see upload_rate.py
 
 A real DDP job on local nodes uploads to a ``file://`` store.  The figures are the sizes of the
 objects that each node reported, which the coordinator has checked against the store.
@@ -14,6 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import upload_rate
 from common import launched, print_table, write_results
 
 from ftrain.comms.monitoring.events import read_events
@@ -61,7 +63,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--run-dir", type=Path, help="read a run's log instead of starting a job")
+    parser.add_argument("--rate", action="store_true", help="compare with obstore's own rate")
+    parser.add_argument("--mib", type=int, default=1024, help="the file's size, for --rate")
+    parser.add_argument("--rounds", type=int, default=5, help="for --rate")
     options = parser.parse_args()
+    if options.rate:
+        upload_rate.report(options.mib, options.rounds)
+        return
     found = bytes_per_node(options.run_dir) if options.run_dir else measure(options.nodes)
     if not found:
         parser.error(f"{options.run_dir} has no upload with bytes per node")

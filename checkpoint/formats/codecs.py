@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 RAW = "raw"
 _LEVEL = 1
+# Exponents shrink by entropy coding.  Chance matches among them cost both time and space.
+_SEARCH_IN_NUMBERS = {"hash_log": 6, "min_match": 7}
 _WIDTHS = (1, 2, 4, 8)
 _PIECE_BYTES = 256 * 1024  # that a plane is unpacked in
 _WORTH_IT = 0.98  # a plane that shrinks less is kept as it is
@@ -44,17 +46,21 @@ class PlaneCodec:
 
         ``len(raw)`` has to be a multiple of the width.
         """
-        import numpy as np
+        return b"".join(self.encode_parts(raw))
+
+    def encode_parts(self, raw: memoryview) -> list[memoryview | bytes]:
+        """The stored form in several parts, which saves a copy."""
         import zstandard
 
-        compressor = zstandard.ZstdCompressor(level=_LEVEL, write_checksum=False)
-        planes = np.frombuffer(raw, dtype=np.uint8).reshape(-1, self.width)
-        stored = []
+        search = _SEARCH_IN_NUMBERS if self.width > 1 else {}
+        parameters = zstandard.ZstdCompressionParameters.from_level(_LEVEL, **search)
+        compressor = zstandard.ZstdCompressor(compression_params=parameters)
+        stored: list[memoryview | bytes] = []
         for number in range(self.width):
-            plane = np.ascontiguousarray(planes[:, number])
-            packed = compressor.compress(plane.data)
-            stored.append(packed if len(packed) < _WORTH_IT * plane.nbytes else plane.tobytes())
-        return struct.pack(f"<{self.width}I", *map(len, stored)) + b"".join(stored)
+            plane = _plane(raw, self.width, number)
+            packed = compressor.compress(plane)
+            stored.append(packed if len(packed) < _WORTH_IT * len(plane) else plane)
+        return [struct.pack(f"<{self.width}I", *map(len, stored)), *stored]
 
     def decode(self, stored: memoryview, raw: memoryview) -> None:
         """Decode into ``raw``, using some hundred KiB; CorruptionError for bad data or size."""
@@ -81,6 +87,17 @@ def codec_of(name: str) -> PlaneCodec | None:
         if name == f"planes{width}-zstd":
             return PlaneCodec(width)
     raise StateError(f"chunks are stored as {name!r}: use an ftrain that knows this codec")
+
+
+def _plane(raw: memoryview, width: int, number: int) -> memoryview:
+    """Byte ``number`` of each value.  Truncating integers is faster than a strided copy."""
+    import numpy as np
+
+    plane = np.empty(len(raw) // width, dtype=np.uint8)
+    if len(plane):
+        plane[:-1] = np.frombuffer(raw, f"<u{width}", len(plane) - 1, offset=number)
+        plane[-1] = raw[number - width]  # its integer would reach past the end
+    return plane.data
 
 
 def _fill(plane: np.ndarray[tuple[int], np.dtype[np.uint8]], stored: memoryview) -> None:

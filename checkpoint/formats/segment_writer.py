@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from ftrain.checkpoint.formats.codecs import RAW, PlaneCodec
+from ftrain.checkpoint.formats.chunk_encoder import ChunkEncoder, EncodedChunk, encode_chunk
+from ftrain.checkpoint.formats.codecs import RAW
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
@@ -200,6 +201,7 @@ class SegmentStream:
         write: takes the next bytes of the file.
         identity, plan, collectives: what the footer says.
         compress: whether chunks are stored as byte planes where that makes them smaller.
+            Several threads do that, but only the caller's thread calls ``write``.
     """
 
     def __init__(
@@ -216,42 +218,51 @@ class SegmentStream:
         self._plan = plan
         self._collectives = collectives
         self._compress = compress
+        self._encoder = ChunkEncoder()
+        self._added = 0
         self._rows: list[ChunkRow] = []
         self._at = 0
         self._put(HEADER)
 
     def add(self, raw: memoryview) -> None:
-        """The next chunk of the data."""
-        width = _width(self._plan, len(self._rows)) if self._compress else 0
+        """The next chunk of the data.  ``raw`` may be reused when this returns."""
+        width = _width(self._plan, self._added) if self._compress else 0
+        self._added += 1
         self._add(raw, width if width and len(raw) % width == 0 else 0)
 
-    def finish(self, small: bytes, original: Footer | None = None) -> tuple[str, int]:
+    def finish(
+        self, small: bytes, original: Footer | None = None, parts: list[PartRow] | None = None
+    ) -> tuple[str, int]:
         """The small state and the footer; returns the footer's digest and the file's size.
 
         ``original``: the footer of the file that this one is a copy of.
+        ``parts``: what the footer says about a file that has only a part of the rank's state.
         """
         for part in _parts(small, self._plan.chunk_bytes):
             self._add(part, 1 if self._compress else 0)
+        self._store(self._encoder.flush())
         rows = self._rows
         if original is not None:
             footer = structs.replace(original, chunks=rows)
         else:
-            footer = footer_of(self._identity, self._plan, self._collectives, len(small), rows)
+            footer = footer_of(
+                self._identity, self._plan, self._collectives, len(small), rows, parts
+            )
         tail = tail_of(footer, self._at)
         self._put(tail.content)
         return tail.digest, self._at
 
     def _add(self, raw: memoryview, width: int) -> None:
-        stored: memoryview | bytes = raw
-        name = RAW
-        if width:
-            codec = PlaneCodec(width)
-            packed = codec.encode(raw)
-            if len(packed) < len(raw):
-                stored, name = packed, codec.name
-        self._rows.append(ChunkRow(self._at, len(stored), len(raw), name, digest_of(raw).hex()))
-        self._put(stored)
-        self._put(bytes(padded(len(stored)) - len(stored)))
+        self._store(self._encoder.add(raw, width) if self._compress else [encode_chunk(raw, 0)])
+
+    def _store(self, chunks: Iterable[EncodedChunk]) -> None:
+        for chunk in chunks:
+            stored = sum(map(len, chunk.parts))
+            row = ChunkRow(self._at, stored, chunk.raw_bytes, chunk.codec, chunk.digest)
+            self._rows.append(row)
+            for part in chunk.parts:
+                self._put(part)
+            self._put(bytes(padded(stored) - stored))
 
     def _put(self, data: memoryview | bytes) -> None:
         if len(data):
@@ -282,12 +293,32 @@ def write_parts(
         end += len(data)
 
     stream = SegmentStream(append, identity, plan)
+    _add_parts(stream, plan, parts)
+    return stream.finish(small)
+
+
+def stream_parts(
+    identity: ImageIdentity,
+    plan: ImagePlan,
+    parts: Iterable[Buffer],
+    small: bytes,
+    write: Callable[[memoryview | bytes], object],
+    collectives: int = -1,
+    rows: list[PartRow] | None = None,
+) -> tuple[str, int]:
+    """Like :func:`write_parts`, but compressed and to ``write``.  ``rows`` go into the footer."""
+    stream = SegmentStream(write, identity, plan, collectives, compress=True)
+    _add_parts(stream, plan, parts)
+    return stream.finish(small, parts=rows)
+
+
+def _add_parts(stream: SegmentStream, plan: ImagePlan, parts: Iterable[Buffer]) -> None:
     chunk = page_buffer(plan.chunk_bytes)[: plan.chunk_bytes]
     filled = 0
     for data in _data(plan, parts):
         while len(data):
             room = chunk[filled : filled + len(data)]
-            room[:] = data[: len(room)]
+            copy_bytes(room, data[: len(room)])
             data = data[len(room) :]
             filled += len(room)
             if filled == len(chunk):
@@ -295,7 +326,6 @@ def write_parts(
                 filled = 0
     if filled:
         stream.add(chunk[:filled])
-    return stream.finish(small)
 
 
 def _data(plan: ImagePlan, parts: Iterable[Buffer]) -> Iterator[memoryview]:

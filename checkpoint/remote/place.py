@@ -40,6 +40,7 @@ class Place:
     ``tell`` gets a message for each attempt that failed and is made again.  All operations raise
     :class:`ObjectStoreError` after their last attempt, and ConfigError for an invalid URI.
     The limits on connections and memory hold for each instance, so a process should share one.
+    A forked child must make its own.
     """
 
     def __init__(

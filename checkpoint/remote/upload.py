@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 
 import msgspec
 
+from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import FileRecord, file_name, parse_manifest
 from ftrain.checkpoint.formats.segment import TRAILER_BYTES, Footer, place_of_footer
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
@@ -17,6 +21,7 @@ from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, StateError
 
 _WRITE_BYTES = 1024 * 1024  # written, counted and paced at a time
+_open_files = threading.Semaphore(8)  # of this process, because each buffers a few chunks
 
 
 def object_name(fence: int, step: int, rank: int) -> str:
@@ -44,6 +49,28 @@ def upload(
                 f"{place.where(name)} is published with another content: nothing is written twice"
             )
         place.remove(manifest)  # it lost an object: what it names is copied again
+    write = partial(copy_segment, source, compress=True)
+    with _open_files:
+        return stream_object(place, pace, fence, identity, write, progress)
+
+
+def stream_object(
+    place: Place,
+    pace: Pace,
+    fence: int,
+    identity: ImageIdentity,
+    write: Callable[[Write], tuple[str, int]],
+    progress: Callable[[int], None] = lambda nbytes: None,
+    *,
+    retry: bool = True,
+) -> FileRecord:
+    """Upload the file that ``write`` produces, which returns the file's digest and size.
+
+    With ``retry``, ``write`` may be called again, and must then produce the same bytes.
+    Raises StateError if the checkpoint is published meanwhile.
+    """
+    name = object_name(fence, identity.version.step, identity.rank)
+    manifest = f"{fence}/{identity.version.step}.json"
 
     def send(sink: Write, data: memoryview) -> None:
         for start in range(0, max(1, len(data)), _WRITE_BYTES):
@@ -54,14 +81,19 @@ def upload(
 
     def attempt() -> tuple[str, int]:
         with writer.attempt():
-            written = copy_segment(source, writer.write, compress=True)
-            if place.size(manifest) is not None:
+            written = write(writer.write)
+            # Unlike size(), this has no retries of its own within the attempt.
+            with suppress(FileNotFoundError), place.open_reading(manifest):
                 raise StateError(f"{place.where(manifest)} was published by another node meanwhile")
             return written
 
     remove_later_pieces(place, name)
     writer = PieceWriter(place, name, send)
-    digest, nbytes = place.again(f"uploading {place.where(name)}", attempt, writer.complete_bytes)
+    if retry:
+        what = f"uploading {place.where(name)}"
+        digest, nbytes = place.again(what, attempt, writer.complete_bytes)
+    else:
+        digest, nbytes = attempt()
     record = FileRecord(identity.rank, nbytes, digest)
     require_object(place, name, record)
     return record

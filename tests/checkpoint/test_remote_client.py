@@ -150,7 +150,7 @@ def test_what_is_wrong_keeps_its_kind(
 
     async def run() -> None:
         client = StoreClient(s3.uri("bucket/run"), QUICK)
-        with pytest.raises(StoreRefusedError, match="SIGNATURE_DOES_NOT_MATCH"):
+        with pytest.raises(StoreRefusedError, match="SignatureDoesNotMatch"):
             await client.ask(StoreAskVersions(), S)
         pid = client.pid
         with pytest.raises(CorruptionError, match=r"9\.json can't be read"):

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 from remote_samples import names_in, save, segments_of
-from s3_server import KEY, SECRET, S3Server, free_port
+from s3_server import KEY, SECRET, S3Server, free_port, gateway
 from sending import send
 
+from ftrain.checkpoint.remote.backends.bucket import Bucket
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.place import Place
@@ -62,7 +63,7 @@ def test_wrong_secrets_are_refused(s3: S3Server, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "guessed")
     for error in refusals(s3.uri("bucket/run")):
         assert isinstance(error, StoreRefusedError)
-        assert "s3://bucket/run refuses access (SIGNATURE_DOES_NOT_MATCH" in str(error)
+        assert "s3://bucket/run refuses access (SignatureDoesNotMatch" in str(error)
         assert "AWS_SECRET_ACCESS_KEY" in str(error)
         assert "guessed" not in str(error)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "nobody")
@@ -100,7 +101,9 @@ def test_nobody_there_is_said_after_every_attempt(s3_credentials: None) -> None:
     uri = f"s3://bucket/run?endpoint_override=127.0.0.1:{free_port()}&scheme=http"
     limits = Limits(connect_timeout_s=1, attempts=3, pause_s=0.01)
     place = Place(uri, limits, told.append)
-    with pytest.raises(StoreUnreachableError, match=r"can't be reached \(NETWORK_CONNECTION"):
+    with pytest.raises(
+        StoreUnreachableError, match=r"can't be reached \(network error: Connection refused"
+    ):
         place.sizes()
     place.close()
     assert len(told) == 2
@@ -280,10 +283,24 @@ def test_a_full_server_is_said(local: DurableStore, small_disk: Path, s3_credent
         ("s3://bucket/x?secret_key=abc", "s3://bucket/x: no option is called secret_key, use"),
         ("s3://bucket:notaport/x", "a URI such as s3://"),
         ("s3://key:12/abc@bucket/x", "a colon in the bucket's name: write the server's address"),
+        ("s3://bucket/a//b", "has '//', '.', '..' or a control character"),
+        ("s3://a b/x", "'a b' is not a valid bucket"),
+        ("s3://bucket/x?scheme=ftp", "scheme is http or https"),
+        ("s3://bucket/x?endpoint_override=a b", "endpoint_override is no URL"),
+        ("s3://bucket/x?endpoint_override=127.0.0.1:99999", "endpoint_override is no URL"),
+        ("s3://bucket/x?tls_ca_file_path=/dev/null", "name a PEM file"),
+        ("gs://user:abc@bucket/x", "the only user in a gs:// URI is 'anonymous'"),
+        ("gs://anonymous@bucket/x?retry_limit_seconds=soon", "is a positive number"),
+        ("abfs://container:abc@account/x", "takes no key in the URI"),
+        ("az://container/x?sig=abc", "no option is called sig"),
         ("file:///x y%zz\n", "no URI that can be used"),
     ],
 )
-def test_a_wrong_uri_is_one_sentence(uri: str, says: str) -> None:
+def test_a_wrong_uri_is_one_sentence(
+    uri: str, says: str, s3_credentials: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Even if a check is broken, no request is sent and no credentials are looked up.
+    monkeypatch.setattr(Bucket, "_new_store", None)
     with pytest.raises(ConfigError, match=says) as caught:
         Place(uri, ONCE).sizes()
     assert "abc" not in str(caught.value)
@@ -306,11 +323,11 @@ def test_hdfs_without_java_is_said() -> None:
 @pytest.mark.parametrize(
     ("place", "error", "advice"),
     [
-        ("gs://b", OSError("PERMISSION_DENIED"), "GOOGLE_APPLICATION_CREDENTIALS"),
-        ("s3://b", OSError("ACCESS_DENIED"), "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
+        ("gs://b", OSError("HTTP status 403"), "GOOGLE_APPLICATION_CREDENTIALS"),
+        ("s3://b", OSError("HTTP status 403"), "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
         ("hdfs://b", OSError("AccessControlException"), "give credentials"),
         ("file:///b", PermissionError(errno.EACCES, "no"), "has to be allowed to list, read, wr"),
-        ("s3://b", OSError("curlCode: 35; TLS: wrong version number"), "scheme=http"),
+        ("s3://b", OSError("network error: InvalidContentType"), "scheme=http"),
     ],
 )
 def test_what_to_do_fits_the_store(place: str, error: OSError, advice: str) -> None:
@@ -330,19 +347,28 @@ def test_a_server_over_http_and_requests_without_credentials(
 
 
 @pytest.mark.parametrize(
-    ("text", "kind"),
+    ("status", "code", "kind"),
     [
-        ("AWS Error SLOW_DOWN during PutObject operation: Please reduce", StoreUnreachableError),
-        ("AWS Error UNKNOWN (HTTP status 503) during HeadObject", StoreUnreachableError),
-        ("AWS Error UNKNOWN (HTTP status 507) during PutObject", StoreFullError),
-        ("AWS Error EXPIRED_TOKEN during PutObject operation: x", StoreRefusedError),
-        ("google::cloud::Status(PERMISSION_DENIED: no)", StoreRefusedError),
-        ("google::cloud::Status(UNAVAILABLE: no)", StoreUnreachableError),
-        ("something else", ObjectStoreError),
+        (503, "SlowDown", StoreUnreachableError),
+        (503, "", StoreUnreachableError),
+        (429, "QuotaExceeded", StoreUnreachableError),
+        (507, "", StoreFullError),
+        (403, "QuotaExceeded", StoreFullError),
+        (400, "ExpiredToken", StoreRefusedError),
+        (401, "AuthenticationRequired", StoreRefusedError),
+        (400, "SomethingElse", ObjectStoreError),
     ],
 )
-def test_other_stores_words_are_understood(text: str, kind: type[ObjectStoreError]) -> None:
-    found = translate_error("s3://b", OSError(text))
+@pytest.mark.slow
+def test_responses_become_typed_errors(
+    s3: S3Server, status: int, code: str, kind: type[ObjectStoreError]
+) -> None:
+    with (
+        gateway(s3, "bucket/quota/NoSuchBucket", lambda *_: (status, {}, code)) as uri,
+        pytest.raises(ObjectStoreError) as caught,
+    ):
+        Place(uri, ONCE).put("a", b"x")
+    found = caught.value
     assert type(found) is kind
     assert found.transient == (kind not in (StoreFullError, StoreRefusedError))
 
@@ -353,7 +379,7 @@ import ftrain, ftrain.checkpoint.remote.store, ftrain.checkpoint.remote.fetch
 import ftrain.launch.worker.rank_main, ftrain.launch.worker.fork_server, ftrain.runtime.session
 import ftrain.snapshot.manager
 assert ftrain.Session
-print([name for name in sys.modules if name.split(".")[0] in ("pyarrow", "zstandard")])
+print([name for name in sys.modules if name.split(".")[0] in ("pyarrow", "obstore", "zstandard")])
 """
 
 

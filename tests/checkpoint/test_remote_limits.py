@@ -6,12 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import unquote
 
 import pytest
 from remote_samples import names_in, save, segments_of
 from s3_server import S3Server, gateway
 
 from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.remote.backends.multipart import PART_BYTES
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
@@ -47,8 +49,8 @@ def local(tmp_path: Path) -> DurableStore:
     return DurableStore(tmp_path / "checkpoints")
 
 
-def test_the_default_object_fits_into_arrows_parts() -> None:
-    assert Limits().object_bytes_max <= 10_000 * (10 << 20)
+def test_the_default_object_fits_into_the_parts_that_s3_allows() -> None:
+    assert Limits().object_bytes_max <= 10_000 * PART_BYTES
 
 
 @pytest.mark.parametrize(("written", "read"), [(PIECE_BYTES, 1 << 30), (1 << 30, PIECE_BYTES)])
@@ -71,8 +73,6 @@ def test_only_the_failed_piece_is_sent_again_and_all_are_swept(
     puts: Counter[str] = Counter()
 
     def refuse(method: str, path: str, headers: object) -> tuple[int, dict] | None:
-        if method == "PUT" and path.endswith("/"):
-            return 400, {}  # a folder mark would hide the folder from this server
         if method != "PUT" or "/5/" not in path:
             return None
         puts[name := path.rpartition("/")[2]] += 1
@@ -106,7 +106,7 @@ def test_a_lost_piece_is_damage(s3: S3Server, local: DurableStore) -> None:
 @pytest.mark.parametrize("named", [True, False])
 def test_a_bucket_in_another_region(s3: S3Server, local: DurableStore, named: bool) -> None:
     def refuse(method: str, path: str, headers) -> tuple[int, dict] | None:
-        if "/eu-west-3/s3/" in headers["Authorization"]:
+        if "/eu-west-3/s3/" in headers.get("Authorization", unquote(path)):
             return None
         return 301, {"x-amz-bucket-region": "eu-west-3"} if named else {}
 

@@ -2,25 +2,28 @@
 
 import asyncio
 import json
+import os
 import re
 from collections import Counter
 from contextlib import closing
+from datetime import timedelta
 from fnmatch import fnmatchcase
 from pathlib import Path
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, parse_qsl, unquote, urlsplit
 
 import pytest
 from remote_samples import names_in, save, segments_of
 from s3_server import KEY, SECRET, gateway
 from sending import send
 
+from ftrain.checkpoint.remote.backends import s3 as s3_backend
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.pieces import PieceWriter
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.errors import StoreRefusedError
+from ftrain.comms.errors import StoreRefusedError, StoreUnreachableError
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.cli import main
 from ftrain.launch.common.remote_copies import RemoteCopies, fetch_newest
@@ -30,17 +33,13 @@ pytestmark = pytest.mark.slow
 ONCE = Limits(attempts=1, object_bytes_max=100_001)
 DENIED, EXPIRED = (403, {}, "AccessDenied"), (400, {}, "ExpiredToken")
 UNKNOWN_KEY = 403, {}, "InvalidAccessKeyId"
+TOKEN = "X-Amz-Security-Token"
 MANUAL = Path(__file__).parents[2] / "docs/reference/object_store.md"
 
 
 @pytest.fixture
 def local(tmp_path):
     return DurableStore(tmp_path / "checkpoints")
-
-
-def folder_marker(method, path):
-    """Acknowledged but not stored, because it would hide the folder from rclone."""
-    return (200, {}) if method == "PUT" and path.endswith("/") else None
 
 
 def manuals_policy(s3, *, hides_missing):
@@ -52,8 +51,8 @@ def manuals_policy(s3, *, hides_missing):
     def refuse(method, target, headers):
         url = urlsplit(target)
         path, query = unquote(url.path)[1:], parse_qs(url.query, keep_blank_values=True)
-        if "delete" in query:  # of keys from a listing
-            allowed = "s3:DeleteObject" in objects["Action"]
+        if method == "DELETE" and "uploadId" in query:
+            allowed = "s3:AbortMultipartUpload" in objects["Action"]
         elif path.rstrip("/") == "bucket":
             prefixes = listing["Condition"]["StringLike"]["s3:prefix"]
             allowed = method == "GET" and fnmatchcase(query.get("prefix", [""])[0], prefixes)
@@ -62,7 +61,7 @@ def manuals_policy(s3, *, hides_missing):
         else:
             allowed = f"s3:{verbs[method]}Object" in objects["Action"]
             allowed &= fnmatchcase(f"arn:aws:s3:::{path}", objects["Resource"])
-        return folder_marker(method, path) if allowed else DENIED
+        return None if allowed else DENIED
 
     return refuse
 
@@ -112,13 +111,17 @@ def test_the_manuals_policy_is_enough(s3, local, tmp_path, hides_missing):
 
 
 def test_an_object_that_may_not_be_read_is_not_called_missing(s3):
+    def refuse(method, path, headers):
+        return DENIED if method != "PUT" and path.endswith(".json") else None
+
     with (
-        gateway(s3, "bucket/run", lambda method, *_: DENIED if method == "HEAD" else None) as uri,
+        gateway(s3, "bucket/run", refuse) as uri,
         closing(Place(uri, ONCE)) as place,
     ):
         place.put("1/5.json", b"x")
-        with pytest.raises(StoreRefusedError):
-            place.get("1/5.json")
+        for action in (place.get, place.size):
+            with pytest.raises(StoreRefusedError):
+                action("1/5.json")
 
 
 class Tokens:
@@ -143,8 +146,9 @@ class Tokens:
     def __call__(self, method, path, headers):
         if self.renews_at(method, path):
             self.renew()
-        valid = headers["X-Amz-Security-Token"] == str(self.valid)
-        return folder_marker(method, path) if valid else self.refusal
+        presigned = dict(parse_qsl(urlsplit(path).query))
+        valid = headers.get(TOKEN, presigned.get(TOKEN)) == str(self.valid)
+        return None if valid else self.refusal
 
 
 @pytest.fixture
@@ -233,3 +237,38 @@ def test_credentials_that_stay_expired_are_explained(tokens, monkeypatch):
         refused("have expired .* AWS_ACCESS_KEY_ID .* can't be renewed .* credential_process")
         tokens.refusal = UNKNOWN_KEY
         refused("refuses access .* If they have expired: .* can't be renewed")
+
+
+def test_a_rewritten_file_is_read_before_any_refusal(tokens, monkeypatch):
+    monkeypatch.setattr(s3_backend, "_REREAD_AFTER", timedelta(0))
+    tokens.refusal = 400, {}, "NeverRetried"
+    with closing(Place(tokens.uri, ONCE)) as place:
+        place.put("a", b"x")
+        tokens.renew()
+        assert place.get("a") == b"x"
+
+
+def test_a_profile_gives_the_keys_and_the_region(tokens, tmp_path, monkeypatch):
+    tokens.file.write_text(tokens.file.read_text().replace("default", "team"))
+    (tmp_path / "config").write_text("[profile team]\nregion=eu-west-3\n")
+    monkeypatch.delenv("AWS_REGION")
+    monkeypatch.setenv("AWS_PROFILE", "team")
+    assert s3_backend.settings(tokens.uri, ONCE).config["region"] == "eu-west-3"
+    with closing(Place(tokens.uri, ONCE)) as place:
+        place.put("a", b"x")
+    monkeypatch.setenv("AWS_PROFILE", "typo")
+    with pytest.raises(StoreRefusedError, match=r"profile \(typo\) could not be found"):
+        Place(tokens.uri, ONCE).sizes()
+
+
+def test_a_credential_process_that_hangs_or_fails(tokens, tmp_path):
+    tokens.file.unlink()
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    (tmp_path / "config").write_text(f"[default]\ncredential_process=cat {pipe}\n")
+    with pytest.raises(StoreUnreachableError, match="getting AWS credentials timed out"):
+        Place(tokens.uri, Limits(attempts=1, connect_timeout_s=0.1, request_timeout_s=0.1)).sizes()
+    pipe.write_text("")
+    pipe.unlink()
+    with pytest.raises(StoreRefusedError, match=r"no credentials: .*custom-process"):
+        Place(tokens.uri, ONCE).sizes()

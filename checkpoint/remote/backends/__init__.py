@@ -3,6 +3,7 @@
 - ``interface.py``: what ``Place`` needs of a backend.
 - ``folders.py``: ``file://`` and ``hdfs://``, through pyarrow.
 - ``bucket.py``: S3, GCS and Azure, through obstore.
+- ``library.py``: loads a private copy of obstore, so that forked children can still use it.
 - ``multipart.py``: uploads an object in parallel parts.
 - ``responses.py``: extracts the server's response from obstore's exceptions.
 - ``plain_http.py``: the two S3 requests that obstore can't make.

@@ -12,9 +12,6 @@ from http import HTTPStatus
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
-import obstore
-from obstore.exceptions import BaseError
-
 from ftrain.checkpoint.remote.backends import azure, gcs, plain_http, s3
 from ftrain.checkpoint.remote.backends.interface import (
     ConditionsUnsupportedError,
@@ -23,6 +20,7 @@ from ftrain.checkpoint.remote.backends.interface import (
     Write,
     require_small,
 )
+from ftrain.checkpoint.remote.backends.library import obstore
 from ftrain.checkpoint.remote.backends.multipart import PART_BYTES, PartPool
 from ftrain.checkpoint.remote.backends.options import StoreSettings
 from ftrain.checkpoint.remote.backends.responses import RequestError, parsed_errors
@@ -66,7 +64,7 @@ class Bucket:
         """List the objects below ``folder``."""
         key = self._key(folder)
         with parsed_errors():
-            listed = obstore.list(self._store(), key or None).collect()
+            listed = obstore().list(self._store(), key or None).collect()
         found = {meta["path"][len(key) :].lstrip("/"): meta["size"] for meta in listed}
         # Earlier releases left empty "FENCE/STEP/" markers, which obstore lists without the slash.
         folders = {"", *(name.rpartition("/")[0] for name in found)}
@@ -78,11 +76,11 @@ class Bucket:
 
     def size(self, name: str) -> int:
         """An object's size."""
-        return int(self._read(obstore.head, name)["size"])
+        return int(self._read(obstore().head, name)["size"])
 
     def get(self, name: str) -> Tagged:
         """Read a small object with one request."""
-        result = self._read(obstore.get, name)
+        result = self._read(obstore().get, name)
         meta = result.meta
         require_small(f"{self._name}/{name}", meta["size"])
         with parsed_errors():
@@ -107,7 +105,7 @@ class Bucket:
     def put(self, name: str, content: bytes | memoryview) -> str:
         """Write a small object with one request."""
         with parsed_errors():
-            result = obstore.put(self._store(), self._key(name), content, use_multipart=False)
+            result = obstore().put(self._store(), self._key(name), content, use_multipart=False)
         return self._tag(result)
 
     def put_if(self, name: str, content: bytes, tag: str | None) -> str | None:
@@ -115,7 +113,7 @@ class Bucket:
         mode: Any = "create" if tag is None else {self._tag_field: tag}
         try:
             with parsed_errors():
-                result = obstore.put(self._store(retries=0), self._key(name), content, mode=mode)
+                result = obstore().put(self._store(retries=0), self._key(name), content, mode=mode)
         except RequestError as error:
             # S3's own 409 is no verdict: it means that another write was in progress.
             if error.status in _CONDITION_FAILED or error.code == "BlobAlreadyExists":
@@ -140,7 +138,7 @@ class Bucket:
     def remove(self, name: str) -> None:
         """Remove an object."""
         with suppress(FileNotFoundError), parsed_errors():
-            obstore.delete(self._store(), self._key(name))
+            obstore().delete(self._store(), self._key(name))
 
     def remove_folder(self, folder: str) -> None:
         """Remove the objects below ``folder``, several at a time."""
@@ -184,7 +182,7 @@ class Bucket:
             if not refused or error.code not in ("", "AccessDenied"):
                 raise
         with parsed_errors():
-            listed = obstore.list_with_delimiter(self._store(), key.rpartition("/")[0] or None)
+            listed = obstore().list_with_delimiter(self._store(), key.rpartition("/")[0] or None)
             if any(meta["path"] == key for meta in listed["objects"]):
                 return request(self._store(), key)  # the object, or the client, may be new
         raise FileNotFoundError(name)
@@ -192,8 +190,8 @@ class Bucket:
     def _get_range(self, offset: int, nbytes: int, store: Any, key: str) -> Any:
         if not self._plain_ranges:
             try:
-                return obstore.get_range(store, key, start=offset, length=nbytes)
-            except BaseError as error:
+                return obstore().get_range(store, key, start=offset, length=nbytes)
+            except obstore().exceptions.BaseError as error:
                 if self._cloud != "s3" or "Received non-partial response" not in str(error):
                     raise
                 self._plain_ranges = True
@@ -202,7 +200,7 @@ class Bucket:
         if settings.credential_provider is None:
             url = f"{settings.endpoint}/{quote(key)}"
         else:
-            url = obstore.sign(store, "GET", key, _URL_LIFETIME)
+            url = obstore().sign(store, "GET", key, _URL_LIFETIME)
         return plain_http.read_range(settings, url, offset, nbytes, self._limits.request_timeout_s)
 
     def _upload(self, name: str, content: memoryview | Iterator[memoryview]) -> None:
@@ -211,7 +209,7 @@ class Bucket:
             return
         try:
             with parsed_errors():
-                obstore.put(
+                obstore().put(
                     self._store(),
                     self._key(name),
                     content,
@@ -257,13 +255,13 @@ class Bucket:
         if settings.retry_timeout_s is not None:
             retry_config["retry_timeout"] = timedelta(seconds=settings.retry_timeout_s)
         try:
-            return getattr(obstore.store, settings.store_class)(
+            return getattr(obstore()._store, settings.store_class)(
                 config=settings.config,
                 client_options=client_options | settings.client_options,
                 retry_config=retry_config,
                 credential_provider=settings.credential_provider,
             )
-        except (BaseError, ValueError) as error:
+        except (obstore().exceptions.BaseError, ValueError) as error:
             reason = str(error).partition("\n")[0]
             raise ConfigError(
                 f"{self._name} can't be opened ({reason}): check the URI and the cloud's"

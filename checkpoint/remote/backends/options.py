@@ -12,9 +12,10 @@ from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.errors import ConfigError
 
 _SERVER = re.compile(
-    r"(?:(https?)://)?((?:[\w.-]+|\[[\da-f:.]+\])(?::\d{1,5})?(?:/[\w.-]+)*)/?",
+    r"(?:(https?)://)?((?:[\w.-]+|\[[\da-f:.]+\])(?::(\d{1,5}))?(?:/[\w.-]+)*)/?",
     re.IGNORECASE | re.ASCII,
 )
+_PORT_MAX = 65535
 _BUCKET = re.compile(r"[\w.-]+", re.ASCII)
 
 
@@ -46,7 +47,7 @@ def uri_options(uri: str, own: Collection[str]) -> dict[str, str]:
 def server_url(text: str, source: str, scheme: str | None = None) -> str:
     """``text`` as a URL, with ``scheme`` if it has none.  A ConfigError names the ``source``."""
     found = _SERVER.fullmatch(text)
-    if found is None:
+    if found is None or int(found[3] or 0) > _PORT_MAX:
         raise ConfigError(f"{source} is no URL of a server: write https://host[:port]")
     return f"{(found[1] or scheme or 'https').lower()}://{found[2]}"
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
-from obstore.exceptions import BaseError
+from ftrain.checkpoint.remote.backends.library import obstore
 
 _METHOD = re.compile(r"Error performing ([A-Z]+) ")
 _STATUS = re.compile(r"(?:status code: |\(code: )(\d{3})")  # the latter is from Azure's batches
@@ -42,7 +42,7 @@ def parsed_errors() -> Iterator[None]:
         yield
     except RequestError:
         raise
-    except (BaseError, FileNotFoundError) as error:
+    except (obstore().exceptions.BaseError, FileNotFoundError) as error:
         raise parse_error(str(error)) from None
 
 
@@ -60,6 +60,10 @@ def parse_error(text: str) -> RequestError:
         detail = f"network error: {_network_cause(summary, debug)}"
     else:
         detail = summary
+    if "Error performing token request" in summary:  # to Azure's identity service, not the store
+        denied = status in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.NOT_FOUND)
+        reason = "no credentials" if denied else "no key is set, and asking for a token failed"
+        return RequestError(f"{reason}: {_URL.sub('…', detail)}")
     missing = status == HTTPStatus.NOT_FOUND and code not in _NO_BUCKET
     error = (MissingObjectError if missing else RequestError)(_URL.sub("…", detail))
     error.method = _find(_METHOD, summary)

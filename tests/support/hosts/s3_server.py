@@ -38,6 +38,8 @@ ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": KEY,
     "AWS_SECRET_ACCESS_KEY": SECRET,
     "AWS_REGION": "us-east-1",
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     "AWS_EC2_METADATA_DISABLED": "true",
 }
 
@@ -157,6 +159,7 @@ def gateway(
     *,
     loses_answer: Callable[[str, str, Message], object] = lambda *request: False,
     traffic: Traffic | None = None,
+    edit_answer: Callable[[dict[str, str]], object] = lambda headers: None,
 ) -> Iterator[str]:
     """The URI of a proxy on loopback; ``refuse`` gets each request's method, path and headers.
 
@@ -190,6 +193,7 @@ def gateway(
                     counted.requests += 1
                     counted.downloaded += len(content)
                     counted.uploaded += len(body)
+                edit_answer(headers)
                 if loses_answer(self.command, self.path, self.headers):
                     return
             self.send_response_only(status)
