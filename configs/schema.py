@@ -179,13 +179,13 @@ class CheckpointConfig:
     data_stage: int = 0  # above the saved run's: the data starts anew, all else resumes
     override_hyperparameters: bool = False  # a resume takes the script's changed optimizer settings
     mtbf_s: float = 0.0  # the job's mean time between failures; 0: from the run's history
-    remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
+    remote: str = ""  # URI of an object store: s3:// gs:// az:// hdfs:// file://; "": none
     remote_every_s: float | None = None  # None: 1800, or less on machines that may vanish
     remote_every_steps: int = 0  # > 0: instead, the first checkpoint in each so many steps
     remote_keep_last: int = 2
     remote_keep_every: int = 0  # steps; 0: none but the last ones
     remote_bytes_per_s_max: float = 0.0  # of the copying; 0: no limit
-    remote_streams: int = 4  # concurrent requests of each node
+    remote_streams: int = 32  # concurrent requests of each node
     remote_end_s: float = 600.0  # for uploading the last checkpoint at the end; 0: no upload
 
     @property

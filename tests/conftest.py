@@ -218,7 +218,8 @@ KINDS: tuple[Callable[[], set[str]], ...] = (processes, threads, descriptors, ma
 
 
 def _inventory() -> set[str]:
-    return set().union(*(kind() for kind in KINDS))
+    found = set().union(*(kind() for kind in KINDS))
+    return {one for one in found if "/memfd:obstore" not in one}  # a library, loaded once
 
 
 def _leaked(inventory: Callable[[], set[str]], before: set[str]) -> set[str]:

@@ -23,6 +23,7 @@ Values and bytes:
 - ``codec.py``: serializes non-sharded state, such as a ``state_dict``, without pickle.
 - ``value_types.py``: the further standard types and generators that it supports.
 - ``codecs.py``: compresses chunks.
+- ``chunk_encoder.py``: compresses a file's chunks on several threads.
 - ``digest.py``: the hash that detects corruption.
 - ``dtypes.py``: element sizes by dtype name, without torch.
 """

@@ -3,9 +3,8 @@
 A child of each agent uploads a part of a checkpoint (``launch/agent/uploader.py``), and the
 coordinator writes the manifest (``launch/coordinator/upload_dispatch.py``).
 
-pyarrow is imported only when a store is opened. It has threads of its own, so a process that forks
-must not import it. It may also hang, so a run leaves it to a separate process, and a command ends
-at Ctrl-C whatever it waits for (``launch/cli/checkpoints.py``).
+obstore or pyarrow is imported only when a store is first used, because the fork server must not
+have their threads.
 
 The process:
 
@@ -27,7 +26,8 @@ Direct uploads, which the job's own processes make:
 Objects:
 
 - ``place.py``: the operations on objects under one URI, with retries.
-- ``filesystems.py``: opens pyarrow's file system for a URI.
+- ``filesystems.py``: checks a URI, and names it without secrets.
+- ``backends/``: the clients for buckets and for file systems.
 - ``pieces.py``: stores a large file as several objects.
 - ``reading.py``: reads an object as a random-access file.
 - ``trouble.py``: translates the store's failures into typed errors, and retries requests.

@@ -20,6 +20,8 @@ from ftrain.checkpoint.storage.files import LocalFile, NewFile, page_buffer, syn
 from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.comms.errors import CorruptionError, StateError
 
+_CHUNK_BYTES_AT_ONCE = 128 << 20  # a large chunk is itself read with several requests
+
 
 def fetch(
     store: RemoteStore,
@@ -150,6 +152,7 @@ def _write(
     progress: Callable[[int], None],
 ) -> None:
     local = threading.local()
+    threads = min(threads, _CHUNK_BYTES_AT_ONCE // source.chunk_bytes)
 
     def copy_chunk(chunk: int) -> None:
         if not hasattr(local, "scratch"):

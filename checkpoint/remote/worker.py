@@ -58,7 +58,6 @@ from ftrain.comms.transport.local import LocalSocket, close_all, from_descriptor
 _NICE = 19
 _OOM_SCORE = 500  # the first to go: what it does can be done again
 _PROGRESS_S = 0.2
-_abandoned: list[object] = []  # unfinished uploads, which their destructors would publish
 
 
 class Worker:
@@ -102,7 +101,6 @@ class Worker:
     @cached_property
     def _store(self) -> RemoteStore:
         place = Place(self._setup.uri, self._setup.limits, self._tell)
-        place.abandoned = _abandoned
         return RemoteStore(place)
 
     def _begin_fences(self, request: StoreBeginFences) -> Answer:
@@ -250,6 +248,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 if __name__ == "__main__":
     try:
         os._exit(main())
-    except Exception:  # a bug; the interpreter's shutdown would publish abandoned uploads
+    except Exception:  # a bug; the interpreter's shutdown would wait for running transfers
         traceback.print_exc()
         os._exit(1)

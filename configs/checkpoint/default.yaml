@@ -11,11 +11,11 @@ verify: always  # always | sampled | off
 data_stage: 0  # above the saved run's: the data starts anew, all else resumes
 override_hyperparameters: false  # a resume takes the script's changed optimizer settings
 mtbf_s: 0.0  # the job's mean time between failures, also for snapshots; 0: from its history
-remote: ""  # s3://bucket/prefix, gs://, hdfs://, file://; "": no copies in an object store
+remote: ""  # s3://bucket/prefix, gs://, az://, hdfs://, file://; "": no copies in an object store
 remote_every_s: null  # null: 1800, or less on machines that may vanish
 remote_every_steps: 0  # > 0: instead, the first checkpoint in each so many steps
 remote_keep_last: 2
 remote_keep_every: 0
 remote_bytes_per_s_max: 0.0  # 0: no limit
-remote_streams: 4  # concurrent requests of each node
+remote_streams: 32  # concurrent requests of each node
 remote_end_s: 600.0  # for uploading the last checkpoint at the end; 0: no upload

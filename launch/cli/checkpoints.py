@@ -21,7 +21,7 @@ _EXIT_INTERRUPTED = 130
 _SHOW_CURSOR = "\x1b[?25h"  # a progress bar hides it
 _EXAMPLES = """\
 RUN is a run directory (ftrain-runs/train), a checkpoint directory (checkpoint.dir) or an
-object store URI (checkpoint.remote: s3://, gs://, hdfs:// or file:///).
+object store URI (checkpoint.remote: s3://, gs://, az://, hdfs:// or file:///).
 
   ftrain checkpoints list RUN                      list the checkpoints
   ftrain checkpoints show RUN --step 400           show its tensors, layout and files
@@ -92,7 +92,7 @@ def checkpoints(tokens: Sequence[str]) -> int:
 def run_interruptible(action: Callable[[], int], tidy: Callable[[], None]) -> int:
     """What ``action`` returns; Ctrl-C ends the process, after ``tidy``, whatever is going on.
 
-    Python looks at signals in the main thread, and only between two steps of its own: in pyarrow it
+    Python looks at signals in the main thread, and only between two steps of its own: in obstore it
     may be for minutes.  So another thread does the work, and the main thread waits.  Threads that
     wait in C++ can't be ended; the process can.
     """

@@ -51,7 +51,7 @@ class RemoteImages:
         self._open.clear()
 
     def _find(self, uri: str, ranks: Sequence[int]) -> list[SegmentReader | CorruptionError]:
-        # Imported late, so that only a repair loads pyarrow.
+        # Imported late, so that only a repair loads a storage client.
         from ftrain.checkpoint.remote.place import Place
         from ftrain.checkpoint.remote.protocol.limits import Limits
         from ftrain.checkpoint.remote.reading import RemoteFile
