@@ -218,7 +218,8 @@ KINDS: tuple[Callable[[], set[str]], ...] = (processes, threads, descriptors, ma
 
 
 def _inventory() -> set[str]:
-    return set().union(*(kind() for kind in KINDS))
+    found = set().union(*(kind() for kind in KINDS))
+    return {one for one in found if "/memfd:obstore" not in one}  # a library, loaded once
 
 
 def _leaked(inventory: Callable[[], set[str]], before: set[str]) -> set[str]:
@@ -273,6 +274,17 @@ def s3(tmp_path: Path, s3_credentials: None) -> Iterator[S3Server]:
 
     (tmp_path / "served" / "bucket").mkdir(parents=True)
     server = S3Server(tmp_path / "served")
+    server.start()
+    yield server
+    server.kill()
+
+
+@pytest.fixture
+def conditional_s3(tmp_path: Path, s3_credentials: None) -> Iterator[S3Server]:
+    """Like ``s3``, but the server enforces conditional writes, and its objects are not files."""
+    from s3_server import ConditionalS3Server
+
+    server = ConditionalS3Server(tmp_path / "served")
     server.start()
     yield server
     server.kill()
