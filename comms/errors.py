@@ -22,6 +22,7 @@
      │   ├─ FleetChangedError         an operation was undone because members came or went
      │   └─ FleetLeftError            this process belongs to the fleet no more
      ├─ StateError (ValueError)    2   training state can't be captured or does not fit
+     │   ├─ DivergedError          2   the local and the uploaded checkpoints are of two histories
      │   └─ RestoreError           1   a snapshot or checkpoint can't be restored
      ├─ RestoreCheckError          1   a live tensor does not hold what a restore wrote to it
      ├─ SuspectError (ArithmeticError) 1 the loss went bad soon after a restore
@@ -32,6 +33,8 @@
          ├─ StoreUnreachableError  1   nobody answers there, or only that it can't now
          ├─ StoreRefusedError      2   wrong credentials, or not allowed
          ├─ StoreMissingError      2   there is no such bucket
+         ├─ PrefixOwnedError       2   another job owns checkpoint.remote
+         │   └─ PrefixLostError    2   ... and has taken it over from this one
          └─ StoreFullError         1   no space, or the quota is used up
 
 A message says what is wrong, where, and what to do, in one sentence that a user can act on.
@@ -160,6 +163,10 @@ class StateError(FtrainError, ValueError):
     exit_code = 2
 
 
+class DivergedError(StateError):
+    """The checkpoint directory and ``checkpoint.remote`` were continued by different jobs."""
+
+
 class RestoreError(StateError):
     """A snapshot or checkpoint is damaged or incomplete; an older one may still be restorable."""
 
@@ -234,6 +241,17 @@ class StoreMissingError(ObjectStoreError):
 
     exit_code = 2
     transient = False
+
+
+class PrefixOwnedError(ObjectStoreError):
+    """Another job owns ``checkpoint.remote``."""
+
+    exit_code = 2
+    transient = False
+
+
+class PrefixLostError(PrefixOwnedError):
+    """Another job has taken ``checkpoint.remote`` over from this one."""
 
 
 class StoreFullError(ObjectStoreError):

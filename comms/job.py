@@ -41,6 +41,7 @@ class JobSpec:
     front_pid: int
     election: Election | None = None  # None: node 0's host runs the coordinator
     command: TypedCommand = field(default_factory=TypedCommand)
+    remote_owner: str = ""  # on the host that begins the launch: its token for checkpoint.remote
 
     @property
     def nodes(self) -> int:

@@ -16,6 +16,8 @@ The process:
 Checkpoints:
 
 - ``store.py``: publishes, lists and deletes checkpoints in the store.
+- ``ownership.py``: takes the prefix for one job, and checks that job's rights.
+- ``common_history.py``: whether a checkpoint directory may continue the prefix.
 - ``upload.py``: compresses and uploads one rank's file.
 - ``fetch.py``: downloads a checkpoint into the checkpoint directory.
 

@@ -26,6 +26,7 @@ Checkpoints:
 - ``checkpoint_location.py``: resolves a run directory, checkpoint directory or object store URI.
 - ``restorable.py``: describes the checkpoints on disk to the restore planner.
 - ``own_checkpoints.py``: finds a script's own checkpoints, and the arguments that load one.
+- ``prefix_lease.py``: takes, renews and releases the ownership of ``checkpoint.remote``.
 - ``remote_copies.py``: downloads checkpoints from an object store, and uploads them.
 - ``shared_transfer.py``: shares such a transfer among hosts while there is no coordinator.
 - ``upload_orders.py``: the upload messages between the coordinator and the agents.

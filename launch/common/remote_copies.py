@@ -75,6 +75,7 @@ class RemoteCopies:
         on_told: told a message for each attempt that failed and is made again.
         spread: has all files uploaded, given a way to do it here; None: all are uploaded here.
         low_priority: whether the upload yields the CPU to training.
+        owner: the job's token for the store.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class RemoteCopies:
         on_told: Say,
         spread: Spread | None = None,
         low_priority: bool = True,
+        owner: str = "",
     ) -> None:
         self._spread = spread or _all_here
         self.active: frozenset[VersionKey] = frozenset()  # being copied: not to be removed
@@ -98,7 +100,7 @@ class RemoteCopies:
         self._run_id = run_id
         self._on_copied = on_copied
         self._on_failed = on_failed
-        self._client = store_client(config, on_told, low_priority=low_priority)
+        self._client = store_client(config, on_told, low_priority=low_priority, owner=owner)
         self._copied: VersionKey | None = None
         self._turn = 0  # of remote_every_steps: the newest that came
         self._due = asyncio.Event()
@@ -227,13 +229,14 @@ class RemoteCopies:
             version.world_size,
             files,
             manifest.extra,
+            str(self._durable.directory),
         )
         await _ask(self._client, publish, StoreDone)
         return {node: sum(file.nbytes for file in part) for node, part in done.items()}
 
 
 async def fetch_newest(
-    config: CheckpointConfig, durable: DurableStore, say: Say, hosts: int = 1
+    config: CheckpointConfig, durable: DurableStore, say: Say, hosts: int = 1, *, owner: str = ""
 ) -> str:
     """Put the newest version of the store that is whole into ``durable``, if it is newer than all
     that is whole there and of the same history.  The job's other ``hosts`` may help.
@@ -246,7 +249,7 @@ async def fetch_newest(
         FtrainError: the store can't be used, and nothing is here; or nothing can be put there.
     """
     here = await asyncio.to_thread(durable.versions)
-    client = store_client(config, say, low_priority=False)
+    client = store_client(config, say, low_priority=False, owner=owner)
     try:
         return await _fetch_newer(client, durable, say, hosts)
     except ObjectStoreError as error:
@@ -318,6 +321,7 @@ async def copy_last(
     hosts: int = 1,
     node: int = 0,
     source: Path | None = None,
+    owner: str = "",
 ) -> None:
     """Copy the newest version once the run is over, within ``checkpoint.remote_end_s``; a stop
     signal ends it as well.  The job's other ``hosts`` may help this one, which is ``node``.
@@ -346,6 +350,7 @@ async def copy_last(
         on_told=say,
         spread=spread,
         low_priority=False,
+        owner=owner,
     )
     name = place_name(config.remote)
     limit = f"up to {config.remote_end_s:g} s (checkpoint.remote_end_s)"
@@ -382,11 +387,18 @@ async def until_stopped(work: Coroutine[Any, Any, object], timeout_s: float) -> 
 
 
 def store_client(
-    config: CheckpointConfig, on_told: Say, watch: Watch | None = None, *, low_priority: bool = True
+    config: CheckpointConfig,
+    on_told: Say,
+    watch: Watch | None = None,
+    *,
+    low_priority: bool = True,
+    owner: str = "",
 ) -> StoreClient:
     """A client of ``checkpoint.remote``; the other arguments are :class:`StoreClient`'s."""
     limits = Limits(bytes_per_s=config.remote_bytes_per_s_max, threads=config.remote_streams)
-    return StoreClient(config.remote, limits, on_told, watch, low_priority=low_priority)
+    return StoreClient(
+        config.remote, limits, on_told, watch, low_priority=low_priority, owner=owner
+    )
 
 
 async def upload_files(

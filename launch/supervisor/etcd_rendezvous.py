@@ -116,7 +116,8 @@ class EtcdRendezvous:
         """Record the new launch if this host begins one.  From here on only the coordinator process
         talks to etcd."""
         if (term := self._term) is not None:
-            launch, settings = str(time.time_ns()), settings_digest(job)
+            launch = job.remote_owner or str(time.time_ns())  # so every leader has the token
+            settings = settings_digest(job)
             new = dataclasses.replace(
                 self._stored, launch=launch, settings=settings, supervisors={}
             )

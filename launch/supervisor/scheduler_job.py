@@ -112,7 +112,9 @@ class SchedulerJob:
             return
         log = EventLog(os.devnull, self._config.events.bytes_max)
         try:
-            await copy_last(config, self._checkpoints, end.run_id, log, say, source=claim.path)
+            await copy_last(
+                config, self._checkpoints, end.run_id, log, say, source=claim.path, owner=end.launch
+            )
         finally:
             log.close()
 
