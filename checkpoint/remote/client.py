@@ -52,6 +52,7 @@ class StoreClient:
         on_told: gets a message for each attempt that failed and is made again.
         watch: in a process that reaps all its children, takes a pid and a callback for its status.
         low_priority: whether the process yields the CPU to training.
+        owner: the job's token, as in ``RemoteStore``.
     """
 
     def __init__(
@@ -62,10 +63,11 @@ class StoreClient:
         watch: Watch | None = None,
         *,
         low_priority: bool = True,
+        owner: str = "",
     ) -> None:
         self._watch = watch
         self.name = place_name(uri)
-        self._setup = StoreSetup(uri, limits or Limits(), low_priority)
+        self._setup = StoreSetup(uri, limits or Limits(), low_priority, owner)
         self._on_told = on_told
         self._on_progress: Callable[[StoreProgress], None] = _unseen
         self._loop = asyncio.get_running_loop()

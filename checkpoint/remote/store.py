@@ -2,9 +2,10 @@
 on a file system.
 
 The layout is the same, under a URI.  Segments are compressed copies, so a manifest names other
-sizes and digests than the one on disk.  There is no conditional write: who may publish under a
-fence is settled by whoever grants it, and what others publish is not of the history
-(protocol/lineage.py).  An object counts only by a manifest that names it.
+sizes and digests than the one on disk.  An object counts only by a manifest that names it.
+
+One job owns the prefix (ownership.py).  It reserves a generation before it writes under it, and it
+checks its ownership after it has listed what to delete.  So its late requests harm no successor.
 """
 
 from __future__ import annotations
@@ -14,6 +15,9 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+
+import msgspec
 
 from ftrain.checkpoint.formats.manifest import (
     FenceFile,
@@ -30,8 +34,9 @@ from ftrain.checkpoint.formats.manifest import (
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence, completed, newest
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.remote.ownership import OWNER_NAME, PrefixOwnership, update
 from ftrain.checkpoint.remote.pieces import OBJECT_NAMES, stored_bytes
-from ftrain.checkpoint.remote.place import Place
+from ftrain.checkpoint.remote.place import Place, Tagged
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.upload import object_name, require_object, upload
 from ftrain.checkpoint.storage.listing import MARKS_NAME, NEW_SEGMENT_NAMES
@@ -58,12 +63,20 @@ class RemoteVersion(PublishedVersion):
 
 
 class RemoteStore:
-    """Durable versions under a URI.  All methods raise ObjectStoreError besides what they say."""
+    """Durable versions under a URI.  All methods raise ObjectStoreError besides what they say.
+
+    ``owner`` is the job's token.  Once another job has taken over, every method that changes the
+    store raises PrefixLostError.  Without a token they raise PrefixOwnedError while a job is alive,
+    except for adding a pin, and for :meth:`upload`, with which any host may help the owner.
+    """
 
     level = "L4"
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Place, owner: str = "") -> None:
         self.place = place
+        self.owner = owner
+        self.ownership = PrefixOwnership(place, owner)
+        self._unanswered: set[VersionKey] = set()  # manifests that may still arrive
         self._pace = Pace(place.limits.bytes_per_s)
 
     @property
@@ -73,22 +86,51 @@ class RemoteStore:
 
     # ---- writing
 
-    def begin_fences(self, records: Iterable[FenceFile]) -> None:
-        """Copy the generations' records from disk, keeping intact ones and replacing damaged ones.
+    def require_owner(self) -> None:
+        """Raise unless this job may still save here."""
+        self.ownership.require(adding=True)
+
+    def renew(self) -> None:
+        """As :meth:`require_owner`, and extend the lease: for a long save without a coordinator."""
+        self.ownership.confirm(adding=True)
+
+    def reserve(self, fence: int) -> None:
+        """As :meth:`require_owner`.  It must precede any write of an object under ``fence``."""
+        self.ownership.reserve(fence)
+
+    def begin_fences(self, records: Iterable[FenceFile]) -> tuple[FenceFile, ...]:
+        """Record generations, and replace damaged records; returns the intact ones from before.
 
         Raises StateError if the store belongs to another run.
         """
+        records = tuple(records)
+        self.reserve(max((record.fence for record in records), default=0))
         there = {file.fence: file for file in self.fence_files()}
         for record in records:
-            found = there.get(record.fence)
-            if found is None:
-                self.place.put(f"{record.fence}/fence.json", record.encode())
-            elif (found.run_id, found.ancestors) != (record.run_id, record.ancestors):
-                raise StateError(
-                    f"{self.place.name} has another generation {record.fence}, of run "
-                    f"{found.run_id!r}, than run {record.run_id!r} has: give each run a "
-                    "place of its own"
-                )
+            if found := there.get(record.fence):
+                self._require_same_fence(found, record)
+            else:
+                update(self.place, f"{record.fence}/fence.json", partial(self._new_fence, record))
+        self.renew()
+        return tuple(there.values())
+
+    def _new_fence(self, record: FenceFile, found: Tagged | None) -> bytes | None:
+        if found is None:
+            return record.encode()
+        try:
+            there = parse_fence(found.content, self.name, str(record.fence))
+        except CorruptionError:
+            return record.encode()
+        self._require_same_fence(there, record)
+        return None
+
+    def _require_same_fence(self, found: FenceFile, record: FenceFile) -> None:
+        if (found.run_id, found.ancestors) != (record.run_id, record.ancestors):
+            raise StateError(
+                f"{self.place.name} has another generation {record.fence}, of run "
+                f"{found.run_id!r}, than run {record.run_id!r} has: give each run a "
+                "place of its own"
+            )
 
     def upload(
         self,
@@ -106,6 +148,8 @@ class RemoteStore:
             CorruptionError: the source is damaged.
             StateError: another content is published there.
         """
+        if self.owner:
+            self.reserve(fence)
         return upload(self.place, self._pace, fence, source, progress)
 
     def publish(
@@ -117,6 +161,7 @@ class RemoteStore:
         world_size: int,
         files: Iterable[FileRecord],
         extra: Mapping[str, str | int | float | bool | None] | None = None,
+        index: str = "",
     ) -> RemoteVersion:
         """Make a version exist. Again with the same files is fine; as DurableStore.publish.
 
@@ -134,15 +179,22 @@ class RemoteStore:
             written_s=time.time(),
             files=tuple(sorted(files, key=lambda record: record.rank)),
             extra=dict(extra or {}),
+            index=index or msgspec.UNSET,
         )
-        name = f"{fence}/{version.step}.json"
+        return self.publish_manifest(manifest)
+
+    def publish_manifest(self, manifest: Manifest) -> RemoteVersion:
+        """Publish a manifest as it is; raises as :meth:`publish`."""
+        name = f"{manifest.fence}/{manifest.step}.json"
         where = self.place.where(name)
         manifest.require_all_ranks(where)
+        self.reserve(manifest.fence)
         if self._published(name) is None:
             self._publish(name, manifest)
         there = self._published(name)  # another one's, if somebody was there first or just now
         if there is None or not there.same_files(manifest):
             raise StateError(f"{where} exists already and differs: nothing is published twice")
+        self.renew()  # a job that was replaced meanwhile must not report it as saved
         return RemoteVersion(where, there)
 
     def _publish(self, name: str, manifest: Manifest) -> None:
@@ -155,7 +207,10 @@ class RemoteStore:
             ),
             manifest.files,
         )
+        self.require_owner()
+        self._unanswered.add((fence, step))
         self.place.put(name, manifest.encode())
+        self._unanswered.discard((fence, step))
 
     # ---- reading
 
@@ -229,13 +284,30 @@ class RemoteStore:
             folder = f"{version.fence}/{version.step}"
             inside = [name for name in sizes if name.startswith(f"{folder}/")]
             names = [name[len(folder) + 1 :] for name in inside]
+            self.ownership.require()
             self.place.remove(f"{folder}.json")
             self._remove_segments(folder, names, OBJECT_NAMES)
+
+    def discard(self, through: VersionKey) -> None:
+        """Delete the objects without a manifest, up to ``through``.
+
+        None of them may be published meanwhile.
+        """
+        sizes = self.place.sizes()
+        self.ownership.require()
+        keep = _keys(_MANIFEST, sizes) | self._unanswered
+        # Until this generation is recorded, an earlier one's late manifest would still count.
+        history = newest(self._fences(sizes)[0].values())
+        fence, step = through
+        if history is not None and history.fence >= fence:
+            self._sweep_segments(sizes, frozenset(), keep, (fence, step + 1))
 
     def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
         """Exempt a checkpoint from retention, or with ``pinned=False`` undo that."""
         fence, step = key
         name = f"{fence}/{step}.pin"
+        if self.owner or not pinned:
+            self.ownership.require()
         if pinned:
             self.place.put(name, b"")
         else:
@@ -253,16 +325,28 @@ class RemoteStore:
         """Merge ``marks`` into the stored ones, atomically."""
         if marks == Marks():
             return
-        stored = self.marks()
-        if (merged := stored.merged(marks)) != stored:
-            self.place.put(MARKS_NAME, encode_record(MarksFile(content=merged)))
+
+        def merge(found: Tagged | None) -> bytes | None:
+            stored = parse_marks(found.content if found else None, self.place.where(MARKS_NAME))
+            if (merged := stored.merged(marks)) == stored:
+                return None
+            self.ownership.require()
+            self.reserve(merged.epoch)
+            return encode_record(MarksFile(content=merged))
+
+        update(self.place, MARKS_NAME, merge)
 
     def fences(self) -> dict[int, Fence]:
         """The generations that were begun, by number."""
         return self._fences(self.place.sizes())[0] | self.marks().fences
 
     def sweep(
-        self, policy: Retention, run_id: str, *, active: Collection[VersionKey] = ()
+        self,
+        policy: Retention,
+        run_id: str,
+        *,
+        active: Collection[VersionKey] = (),
+        withdrawn: Collection[VersionId] = (),
     ) -> tuple[str, ...]:
         """Remove this run's retired checkpoints and interrupted uploads; returns the object names.
 
@@ -271,15 +355,19 @@ class RemoteStore:
         """
         sizes = self.place.sizes()
         survey = self._survey(sizes)
-        mine = [v.key for v in survey.versions if v.manifest.run_id == run_id]
+        self.ownership.confirm()  # after the listing, which so has nothing of a successor's
+        bad = {v.key for v in survey.versions if v.version in withdrawn}
+        mine = [v.key for v in survey.versions if v.manifest.run_id == run_id and v.key not in bad]
         keep = policy.remaining(mine, (version.key for version in survey.hidden))
         keep |= {version.key for version in survey.unrecorded} | survey.marked_kept(policy)
-        keep |= frozenset(active) | _keys(_PIN, sizes) | survey.before_overflows
+        keep |= (frozenset(active) | _keys(_PIN, sizes) | survey.before_overflows) - bad
+        keep |= {version.key for version in survey.needing_rebuild}
         removed: list[str] = []
         manifests = _keys(_MANIFEST, sizes)
         for fence, step in sorted(manifests - keep):
             name = f"{fence}/{step}.json"
             if self._run_of(name) == run_id:
+                self.ownership.require()
                 self.place.remove(name)  # first nobody can find it, then it goes
                 removed.append(name)
                 manifests -= {(fence, step)}
@@ -348,6 +436,8 @@ class RemoteStore:
         found = [(version, self._lacking(version, sizes)) for version in versions]
         numbers = (name.partition("/")[0] for name in sizes)
         highest = max((int(n) for n in numbers if re.fullmatch(_NUMBER, n)), default=0)
+        if OWNER_NAME in sizes and (record := self.ownership.read()):
+            highest = max(highest, record.reserved)
         return survey_of(
             self.name, found, fences, newest(fences.values()), sorted(problems), highest, marks
         )

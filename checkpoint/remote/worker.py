@@ -21,6 +21,7 @@ from typing import Any
 
 from ftrain.checkpoint.formats.manifest import FileRecord, stated_version
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.fetch import fetch, fetch_fences, fetch_files
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.messages import (
@@ -33,6 +34,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreFetchFences,
     StoreFetchFiles,
     StoreFile,
+    StoreHold,
     StoreProgress,
     StorePublish,
     StoreSetup,
@@ -71,6 +73,7 @@ class Worker:
         self._done_bytes = self._total_bytes = 0
         self._next_s = 0.0
         self._handlers: dict[type, Callable[[Any], Answer]] = {
+            StoreHold: self._hold,
             StoreBeginFences: self._begin_fences,
             StoreUpload: self._upload,
             StorePublish: self._publish,
@@ -103,14 +106,16 @@ class Worker:
     def _store(self) -> RemoteStore:
         place = Place(self._setup.uri, self._setup.limits, self._tell)
         place.abandoned = _abandoned
-        return RemoteStore(place)
+        return RemoteStore(place, self._setup.owner)
+
+    def _hold(self, request: StoreHold) -> Answer:
+        return take_prefix(self._store, request)
 
     def _begin_fences(self, request: StoreBeginFences) -> Answer:
         local = DurableStore(request.directory)
-        records = local.fence_files()
         if (marks := local.marks()) != Marks() and self._is_copy_of(local):
             self._store.add_marks(marks)  # first: a fence alone would let a sweep delete too much
-        self._store.begin_fences(records)
+        send_fences(local, self._store)
         return StoreDone()
 
     def _is_copy_of(self, local: DurableStore) -> bool:
@@ -136,6 +141,10 @@ class Worker:
         return StoreUploaded(tuple(StoreFile(*astuple(file)) for file in files))
 
     def _publish(self, request: StorePublish) -> Answer:
+        index = ""
+        if request.directory:
+            path = Path(request.directory, str(request.fence), f"{request.version.step}.json")
+            index = stated_version(path).manifest.index or ""
         published = self._store.publish(
             request.fence,
             request.version,
@@ -144,6 +153,7 @@ class Worker:
             request.world_size,
             [FileRecord(*astuple(file)) for file in request.files],
             request.extra,
+            index,
         )
         return StoreDone((published.where,))
 

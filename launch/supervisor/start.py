@@ -65,6 +65,7 @@ from ftrain.launch.common.events import ErrorEvent, write_event
 from ftrain.launch.common.fleet_job import fleet_run_id, read_fleet_job
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.leader_address import following_leaders
+from ftrain.launch.common.prefix_lease import job_token, new_holder, new_token
 from ftrain.launch.common.remote_copies import STALL_S, copy_last, fetch_newest
 from ftrain.launch.common.run_directory import (
     RunDirectory,
@@ -90,6 +91,7 @@ from ftrain.launch.supervisor.notifying import configured_receivers, notificatio
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.own_directory import DirectoryChoice
 from ftrain.launch.supervisor.programs import command_of, with_command
+from ftrain.launch.supervisor.remote_prefix import close_prefix, open_prefix
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
@@ -98,7 +100,7 @@ from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_up
 from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
-from ftrain.recovery.protocol.membership.records import EXIT_FORCED
+from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED
 from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand
 from ftrain.snapshot.memory import in_words
 
@@ -265,9 +267,10 @@ def _launch_job(
     directory = choice.open(opener)
     stack.callback(directory.close)
     scheduled = SchedulerJob(config, directory.path, request.argv, script.digest)
-    if place.first:
-        _open_checkpoints(config, directory)
-    job = _job(request, script, config, directory, secret or secrets.token_hex(32), listener)
+    secret = secret or secrets.token_hex(32)
+    owner = _open_checkpoints(config, directory, secret) if place.first else ""
+    job = _job(request, script, config, directory, secret, listener)
+    job = dataclasses.replace(job, remote_owner=owner)
     if place.first:
         notes += changed_arguments(job)
         launch_handoff(job.config).clear()
@@ -290,8 +293,11 @@ def _launch_job(
     return in_own_process(run)
 
 
-def _open_checkpoints(config: FtrainConfig, directory: RunDirectory) -> None:
-    """Check that the run may use its checkpoints, lock them, and download any newer one."""
+def _open_checkpoints(config: FtrainConfig, directory: RunDirectory, secret: str) -> str:
+    """Check that the run may use its checkpoints, lock them, and download any newer one.
+
+    Returns the job's token for ``checkpoint.remote``, or "".
+    """
     folder = _checkpoint_dir(config, directory)
     check_launch(directory.path, folder, config)
     if path := former_path(directory.path):
@@ -299,8 +305,7 @@ def _open_checkpoints(config: FtrainConfig, directory: RunDirectory) -> None:
     if config.checkpoint.enabled:
         check_versions_directory(folder)
         directory.hold_versions(folder)
-    if config.checkpoint.remote:
-        asyncio.run(_fetch(config, directory))
+    return asyncio.run(_fetch(config, directory, secret)) if config.checkpoint.remote else ""
 
 
 def _handoff_notes(config: FtrainConfig, *, first: bool) -> Iterator[str]:
@@ -469,7 +474,7 @@ async def _run(
     leader: Leader | None,
     scheduled: SchedulerJob,
 ) -> int:
-    from ftrain.launch.supervisor.job import USAGE, JobSupervisor
+    from ftrain.launch.supervisor.job import JobSupervisor
 
     events = job.config.events
     job = dataclasses.replace(job, front_pid=os.getpid())
@@ -487,14 +492,31 @@ async def _run(
         with suppress(TimeoutError):  # the file system has stalled, and the user wants to leave
             await asyncio.wait_for(off_loop(record), _BY_HAND_S)
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
-    if durable.remote and durable.remote_end_s > 0 and ended and code not in (USAGE, EXIT_FORCED):
-        await _upload_last(job, supervisor.launch, leads=supervisor.led_last)
+    if durable.remote and ended and code != EXIT_FORCED:
+        code = await _end_uploads(job, supervisor.launch, code, leads=supervisor.led_last)
     if code == 0 and supervisor.led_last:  # no rank will start again
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear()
     if not job.config.fleet.directory:  # else the fleet's supervisor decides
         console.show_unsaved()
     return scheduled.exit_code(code, repeats=supervisor.repeats)
+
+
+async def _end_uploads(job: JobSpec, launch: str, code: int, *, leads: bool) -> int:
+    """Upload the last checkpoint and release the prefix; returns the exit code."""
+
+    async def upload() -> None:
+        if job.config.checkpoint.remote_end_s > 0 and code != UsageError.exit_code:
+            await _upload_last(job, launch, leads=leads)
+
+    if not leads:
+        await upload()
+        return code
+    with _printer(job.config.events) as say:
+        if (lost := await close_prefix(job, launch, say, upload)) is None:
+            return code
+        say(str(lost))
+    return lost.exit_code if code == EXIT_SAVED else code  # the same command would not resume
 
 
 async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:
@@ -518,7 +540,15 @@ async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:
             waits = HostWaits(run_dir, lambda text: None, partial(write_event, log))
             async with waiting(waits, wait):  # copy_last prints its own line
                 await copy_last(
-                    config, folder, job.run_id, log, say, hosts=hosts, node=node, source=claim.path
+                    config,
+                    folder,
+                    job.run_id,
+                    log,
+                    say,
+                    hosts=hosts,
+                    node=node,
+                    source=claim.path,
+                    owner=job_token(job, claimed_by),
                 )
 
 
@@ -526,18 +556,23 @@ def _hosts(settings: LaunchConfig) -> int:
     return 1 if settings.local_nodes else settings.nnodes + settings.spares
 
 
-async def _fetch(config: FtrainConfig, directory: RunDirectory) -> None:
-    """A run directory gets the newest version that was copied away, if it has no newer one."""
+async def _fetch(config: FtrainConfig, directory: RunDirectory, secret: str) -> str:
+    """Take ``checkpoint.remote`` and download any newer checkpoint; returns the job's token."""
     folder = _checkpoint_dir(config, directory)
     what = f"the download of any newer checkpoint from {place_name(config.checkpoint.remote)}"
     wait = Wait("download", what, limit=stall_limit(STALL_S))
+    holder = new_holder(config, directory.path, secret, new_token())
+    local = DurableStore(folder)
     with _printer(config.events) as say:
+
+        async def download() -> None:
+            hosts = _hosts(config.launch)
+            run_id = await fetch_newest(config.checkpoint, local, say, hosts, owner=holder.token)
+            if run_id and not config.launch.run_id:
+                directory.adopt(run_id)
+
         async with waiting(HostWaits(directory.path, say), wait):
-            run_id = await fetch_newest(
-                config.checkpoint, DurableStore(folder), say, _hosts(config.launch)
-            )
-    if run_id and not config.launch.run_id:
-        directory.adopt(run_id)
+            return await open_prefix(config.checkpoint.remote, local, holder, say, download)
 
 
 @contextmanager

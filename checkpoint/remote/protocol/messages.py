@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ftrain.checkpoint.remote.protocol.limits import Limits
+from ftrain.checkpoint.remote.protocol.ownership import Holder, OwnerRecord, OwnerState
 from ftrain.comms.protocol.messages import VersionId
 
 # ---------------------------------------------------------------- to the process
@@ -21,6 +22,18 @@ class StoreSetup:
     uri: str
     limits: Limits
     low_priority: bool = True
+    owner: str = ""  # the job's token
+
+
+@dataclass(frozen=True, slots=True)
+class StoreHold:
+    """Take, renew or release the ownership of the place.  Answer: :class:`StoreHeld`."""
+
+    holder: Holder
+    directory: str  # the job's checkpoints, which must not have diverged from the store's
+    running: bool  # the job has already chosen its generation and what it resumes from
+    state: OwnerState = OwnerState.RUNNING
+    dead_revision: int = -1  # of a record whose holder is known to be gone
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +73,7 @@ class StorePublish:
     world_size: int
     files: tuple[StoreFile, ...]
     extra: dict[str, str | int | float | bool | None] = field(default_factory=dict)
+    directory: str = ""  # has the local manifest, whose index may be too large for a message
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +125,8 @@ class StoreSweep:
 
 
 Request = (
-    StoreBeginFences
+    StoreHold
+    | StoreBeginFences
     | StoreUpload
     | StorePublish
     | StoreAskVersions
@@ -144,6 +159,15 @@ class StoreDone:
     """The request succeeded.  ``names``: the manifest's place, or what was removed."""
 
     names: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class StoreHeld:
+    """The job owns the place, unless there is an ``obstacle``."""
+
+    obstacle: OwnerRecord | None = None  # another job's lease
+    behind: bool = False  # another job has continued the directory's newest checkpoint
+    unenforced: bool = False  # the place was just taken, and its store ignores conditions
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,10 +208,12 @@ class StoreFailed:
     text: str
 
 
-Answer = StoreDone | StoreUploaded | StoreVersions
+Answer = StoreDone | StoreHeld | StoreUploaded | StoreVersions
 
 MESSAGES: tuple[type, ...] = (
     StoreSetup,
+    StoreHold,
+    StoreHeld,
     StoreBeginFences,
     StoreUpload,
     StorePublish,
