@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Protocol, Self, TypeVar, cast
 
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, Notice, RestorePlan
 from ftrain.launch.common.events import Event
+from ftrain.launch.common.save_messages import SaveAnswer, SaveRequest
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.job_election import JobTerm
 from ftrain.launch.coordinator.job_log import JobLog
@@ -105,7 +107,7 @@ class JobFeature:
         return {}
 
     def messages(self) -> MessageHandlers:
-        """The agents' messages that this feature takes.  A handler gets the node rank first."""
+        """The hosts' messages that this feature takes.  A handler gets the node rank first."""
         return {}
 
     # ------------------------------------------------------------------ the process
@@ -130,6 +132,9 @@ class JobFeature:
 
     def stop_requested(self) -> None:
         """A supervisor or the command line asks for a stop, which the next batch will begin."""
+
+    def save_requested(self, request: SaveRequest, reply: Callable[[SaveAnswer], None]) -> None:
+        """A supervisor or the command line asks for a checkpoint and its upload."""
 
     def on_report(self, report: NodeReport) -> None:
         """A node has reported.  The machine gets the report with the next batch."""
@@ -172,6 +177,9 @@ class JobFeature:
 
     async def before_planning(self) -> None:
         """The checkpoints are about to be listed for a generation's restore plan."""
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """From now on the job's checkpoints are in the bucket ``store``, and not on disk."""
 
     def obstacle(self, places: Sequence[NodePlace], plan: RestorePlan) -> str:
         """Why the job has to end rather than start on ``places`` from ``plan``, or ""."""

@@ -5,6 +5,7 @@ from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.checkpoint_timer import CheckpointTimer
 from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
+from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.failed_starts import FailedStartLog
 from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
 from ftrain.launch.coordinator.features.first_cause import FirstCause
@@ -26,6 +27,7 @@ from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.rates import JobRates
 from ftrain.launch.coordinator.features.rendezvous import Rendezvous
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
+from ftrain.launch.coordinator.features.requested_saves import RequestedSaves
 from ftrain.launch.coordinator.features.restart_obstacles import RestartObstacles
 from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.rewinds import RewindCheckpoints
@@ -35,6 +37,7 @@ from ftrain.launch.coordinator.features.stalled_ranks import StalledRanks
 from ftrain.launch.coordinator.features.stalls import Stalls
 from ftrain.launch.coordinator.features.state_disk import StateDisk
 from ftrain.launch.coordinator.features.time_limit import TimeLimit
+from ftrain.launch.coordinator.features.upload_risk import UploadRisk
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.features.waits import JobWaits
 from ftrain.launch.coordinator.features.withdrawals import Withdrawals
@@ -49,7 +52,10 @@ FEATURES: tuple[type[JobFeature], ...] = (
     Publishing,
     RewindCheckpoints,
     Uploads,
+    DirectUploads,
+    UploadRisk,
     CheckpointTimer,
+    RequestedSaves,
     # The start of a generation, and the save before a stop or a resize.
     Rendezvous,
     OwnCheckpoints,

@@ -269,6 +269,12 @@ class Membership:
         parking = self._in_place.parking
         return parking is not None and parking.reason is not Park.ROLLBACK
 
+    @property
+    def failed_request(self) -> str:
+        """Why the last failed checkpoint has failed; "" while a request for one is still open."""
+        commit = self._checkpoints.commit
+        return "" if commit.request.waits or commit.request.written else commit.error
+
     def absence(self, node: int) -> str:
         """Why a node does not count as present, such as "was lost: …"; "" if it is present."""
         return self._nodes.roster.absence(node)
@@ -399,6 +405,10 @@ class Membership:
         """Ranks without snapshots have published ``version``, which counts as progress."""
         self._checkpoints.discovered(version)
 
+    def upload_directly(self, bucket: str) -> None:
+        """The nodes write all further checkpoints to the bucket, with this owner's token."""
+        self._journal.update(bucket=bucket)
+
     def measured(self, rates: MeasuredRates) -> None:
         """Store the rates, for this launch's next coordinator too."""
         self._journal.update(rates=rates)
@@ -520,7 +530,8 @@ class Membership:
         if self._placement.vacancies and self._last_save.lacks_only_checkpoint:
             self._apply(self._last_save.finish_without_node())
         elif missing:
-            self._apply(self._placement.wait_for(missing))
+            handover = self._handovers.during_vacancy() if self._placement.vacancies else None
+            self._apply(handover or self._placement.wait_for(missing))
         elif not self._in_place.stopped(self._nodes.roster, self.hard.epoch):
             self._apply(Stay("waiting for the nodes to have no rank alive"))
         elif not (self._checkpoints.publishing or self._retry.running):
