@@ -222,6 +222,10 @@ class RemoteStore:
         """The versions of :meth:`survey`, newest first."""
         return self.survey().versions
 
+    def published_keys(self) -> frozenset[VersionKey]:
+        """The generation and step of each manifest, from a single listing."""
+        return _keys(_MANIFEST, self.place.sizes())
+
     def find(self, step: int | None = None) -> RemoteVersion:
         """The newest checkpoint, or ``step``'s; raises as :func:`find_version`, :meth:`survey`."""
         return find_version(self.survey(), self.name, step)

@@ -14,6 +14,8 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, ObjectStoreError, PrefixOwnedError
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.job import JobSpec
+from ftrain.configs.schema import CheckpointConfig
+from ftrain.launch.common.direct_uploads import read_in_bucket
 from ftrain.launch.common.prefix_lease import PrefixLease, job_holder, job_token, new_token
 from ftrain.launch.common.remote_copies import Say, until_stopped
 
@@ -52,7 +54,9 @@ async def open_prefix(
         try:
             async with lease.kept(OwnerState.RUNNING):
                 await download()
-            if held.behind and all(one in before for one in await off_loop(local.versions)):
+            reads_bucket = await off_loop(read_in_bucket, local.directory) is not None
+            needs_download = held.behind and not reads_bucket
+            if needs_download and all(one in before for one in await off_loop(local.versions)):
                 raise ObjectStoreError(
                     f"another job has continued this run in {place_name(uri)}, but its checkpoint"
                     " was not downloaded: launch again, or give a new checkpoint.remote to continue"
@@ -68,10 +72,16 @@ async def open_prefix(
 async def close_prefix(
     job: JobSpec, launch: str, say: Say, upload: Callable[[], Awaitable[None]]
 ) -> FtrainError | None:
-    """Call ``upload`` and release the prefix; returns the error if another job is in the way."""
-    config = job.config.checkpoint
+    """:func:`upload_and_release`, on the host whose coordinator has ended the job."""
     plain = Holder(token=job_token(job, launch), description=f"run {job.run_id}", launch=launch)
     holder = briefly(lambda: job_holder(job, launch), plain)
+    return await upload_and_release(job.config.checkpoint, holder, say, upload)
+
+
+async def upload_and_release(
+    config: CheckpointConfig, holder: Holder, say: Say, upload: Callable[[], Awaitable[None]]
+) -> FtrainError | None:
+    """Call ``upload`` and release the prefix; returns the error if another job is in the way."""
     lost = None
     async with aclosing(PrefixLease(config.remote, Path(config.dir), holder, say)) as lease:
 

@@ -213,6 +213,14 @@ def test_survivors_may_save_until_a_new_node_0_begins_a_generation(job, tmp_path
         first.upload(1, 7)
 
 
+def test_a_late_host_shares_the_prefix_with_its_launch(job):
+    first, late = job("a", launch="7"), job("7", "a", launch="7")
+    first.hold()
+    assert late.hold(OwnerState.ENDING, running=True) == StoreHeld()
+    assert late.upload(1, 5) == first.remote.find()
+    assert first.upload(1, 6) == late.remote.find()
+
+
 def test_commands_only_pin_while_a_job_is_alive(job, uri):
     first, command = job("a"), RemoteStore(Place(uri))
     first.hold()

@@ -31,9 +31,8 @@ class Holder:
     lease_s: float = LEASE_S
     # Names something that only one launch can have at a time, such as a run directory's lock.
     lock: str = ""
-    launch: str = (
-        ""  # once known, it counts as a token: hosts that come after the end have no other
-    )
+    # Once known, it counts as a token: hosts that come after the end have no other.
+    launch: str = ""
     pid_space: str = ""  # with `pid`, for a job on one host: the process that it can't outlive
     pid: int = 0
 
@@ -44,9 +43,8 @@ class OwnerRecord:
 
     holder: Holder
     state: OwnerState = OwnerState.RUNNING
-    revision: int = (
-        0  # grows with every write, because a store's tag may be a digest of the content
-    )
+    # Grows with every write, because a store's tag may be a digest of the content.
+    revision: int = 0
     renewals: int = 0  # the writes that show that the job's coordinator or supervisor is alive
     reserved: int = 0  # the highest generation under which any owner so far may write
     rescuer: str = ""  # the token of the previous launch, while its surviving nodes may still save
@@ -78,6 +76,7 @@ class OwnerRecord:
 
     def renewed(self, holder: Holder, state: OwnerState) -> OwnerRecord:
         """The record after a sign of life."""
+        holder = replace(holder, token=self.holder.token)  # a late host knows only the launch
         return replace(self, holder=holder, state=state, renewals=self.renewals + 1)
 
     def reserving(self, generation: int) -> OwnerRecord:

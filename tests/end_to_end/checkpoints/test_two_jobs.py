@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import re
 import signal
+from contextlib import ExitStack
 
 import pytest
+from etcd_server import EtcdCluster
 from launching import launched, wait_for
+from s3_server import free_port
 
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
@@ -17,10 +20,13 @@ from ftrain.launch.cli import main
 pytestmark = pytest.mark.end_to_end
 
 TRAINING = """
-import sys, time, torch, ftrain
+import os, sys, time, torch, ftrain
 
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 1)
+if os.environ["WORLD_SIZE"] != "1":
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.AdamW(model.parameters(), lr=float(sys.argv[1]))
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=100_000)
 print("rate", optimizer.param_groups[0]["lr"], flush=True)
@@ -121,3 +127,40 @@ def test_a_launch_during_an_outage_takes_the_prefix_later(job, s3, uri):
         store = RemoteStore(Place(uri))
         wait_for(lambda: store.ownership.read().state == "running")
         assert stop(launch) == store.find().step > step
+
+
+@pytest.mark.parametrize("elected", [False, True])
+def test_a_job_keeps_its_prefix_when_the_host_of_its_coordinator_is_replaced(
+    job, uri, tmp_path, elected
+):
+    store = RemoteStore(Place(uri))
+    tokens = ["--nnodes=2", "--run-id=run", "checkpoint.every_steps=6"]
+    tokens += ["checkpoint.remote_every_steps=6", "detection.node_lease_s=10"]
+    with ExitStack() as stack:
+        if elected:
+            etcd = EtcdCluster(tmp_path / "etcd", 1)
+            stack.callback(etcd.kill)
+            etcd.start()
+            tokens += ["store=etcd", f"store.endpoints={etcd.endpoints[0]}"]
+        else:
+            tokens.append(f"--rdzv-endpoint=127.0.0.1:{free_port()}")
+
+        def host(node):
+            return stack.enter_context(job("shared", f"--node-rank={node}", *tokens))
+
+        lost = host(0)
+        wait_for(lambda: lost.events("launch"))
+        survivor = host(1)
+        wait_for(lambda: lost.events("copied"), 120)
+        lost.popen.kill()
+        assert lost.gone_after(10)
+        generation = store.survey().fence
+        new = host(0)
+        wait_for(lambda: any(one["fence"] > generation for one in new.events("copied")), 120)
+        new.popen.send_signal(signal.SIGUSR1)
+        assert new.wait() == survivor.wait() == 75
+    assert "another job" not in new.shown + survivor.shown
+    assert store.find().key == DurableStore(new.run_dir / "checkpoints").find().key
+    record = store.ownership.read()
+    assert record.state == "released"
+    assert len(record.former) == (0 if elected else 1)
