@@ -200,7 +200,7 @@ class BucketStore(DurableStore):
         return stream_object(self.remote.place, self._pace, fence, identity, write)
 
     def _require_writable(self, fence: int, identity: ImageIdentity) -> None:
-        self.remote.require_owner()
+        self.remote.reserve(fence)
         step = identity.version.step
         if self.remote.place.size(f"{fence}/{step}.json") is not None:
             raise StateError(

@@ -16,9 +16,11 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 from ftrain.checkpoint.destination import open_store
 from ftrain.checkpoint.protocol.bucket_access import BucketAccess
+from ftrain.checkpoint.remote.protocol.ownership import RENEW_EVERY_S
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.ownership import Ownership
@@ -43,6 +45,9 @@ from ftrain.snapshot.protocol.rescue import (
     RescueRequest,
     RescueResult,
 )
+
+if TYPE_CHECKING:
+    from ftrain.checkpoint.remote.bucket import BucketStore
 
 _ANSWER_S = 30.0  # of every manager but the first, which may be serving another agent
 _RELAY_EVERY_S = 1.0
@@ -85,11 +90,19 @@ class Rescue:
                     if isinstance(survivor.answer, RescueResult):
                         return survivor.answer
                 self._show_progress()
+                self._connections.callback(self._loop.create_task(self._keep_prefix()).cancel)
                 result = await self._save(survivors)
                 await asyncio.gather(*(_tell(one.channel, result) for one in survivors))
                 return result
         except TimeoutError:
             return RescueResult(False, f"nothing was saved: no progress for {RESCUE_S_MAX:g} s")
+
+    async def _keep_prefix(self) -> None:
+        """Extend the job's lease on the bucket, so that the next job waits for this upload."""
+        while self._formation.bucket is not None:
+            with suppress(FtrainError):  # the upload reports it
+                await off_loop(lambda: cast("BucketStore", self._store).remote.renew())
+            await asyncio.sleep(RENEW_EVERY_S)
 
     def _extend_timeout(self) -> None:
         if not self._timeout.expired():

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.checkpoint.remote.protocol.ownership import Holder
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.comms.environment import JOB_ID_VARIABLE, job_id_from_environment
 from ftrain.comms.files.atomic_file import write_atomically
@@ -25,6 +26,7 @@ from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import copy_last
+from ftrain.launch.supervisor.remote_prefix import upload_and_release
 from ftrain.launch.supervisor.transfer_help import assist_last_upload
 
 EXIT_REPEATED = 70  # EX_SOFTWARE: in place of 1, for a failure that other hosts would repeat
@@ -111,10 +113,16 @@ class SchedulerJob:
         if node > 0:
             return
         log = EventLog(os.devnull, self._config.events.bytes_max)
-        try:
+        holder = Holder(token=end.launch, description=f"run {end.run_id}", launch=end.launch)
+
+        async def upload() -> None:
             await copy_last(
                 config, self._checkpoints, end.run_id, log, say, source=claim.path, owner=end.launch
             )
+
+        try:
+            if lost := await upload_and_release(config, holder, say, upload):
+                say(str(lost))
         finally:
             log.close()
 
