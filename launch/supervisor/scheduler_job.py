@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.checkpoint.remote.protocol.ownership import Holder
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.comms.environment import JOB_ID_VARIABLE, job_id_from_environment
 from ftrain.comms.files.atomic_file import write_atomically
@@ -28,6 +29,7 @@ from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import copy_last
 from ftrain.launch.common.slurm import Allocation
+from ftrain.launch.supervisor.remote_prefix import upload_and_release
 from ftrain.launch.supervisor.transfer_help import assist_last_upload
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED, EXIT_STOPPED
 
@@ -135,8 +137,16 @@ class SchedulerJob:
         if node > 0:
             return
         log = EventLog(os.devnull, self._config.events.bytes_max)
+        holder = Holder(token=end.launch, description=f"run {end.run_id}", launch=end.launch)
+
+        async def upload() -> None:
+            await copy_last(
+                config, self._checkpoints, end.run_id, log, say, source=claim.path, owner=end.launch
+            )
+
         try:
-            await copy_last(config, self._checkpoints, end.run_id, log, say, source=claim.path)
+            if lost := await upload_and_release(config, holder, say, upload):
+                say(str(lost))
         finally:
             log.close()
 
