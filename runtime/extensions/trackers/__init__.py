@@ -7,6 +7,8 @@ For all trackers:
 
 - ``hooks.py``, ``wrapping.py``: wrap each library's functions when the script imports it.
 - ``history.py``: what earlier attempts have opened and logged.
+- ``logged.py``: the stored record of the logged values.
+- ``server_values.py``: corrects that record after the loss of a machine.
 - ``observer.py``: tells the history where in the run the script is.
 - ``experiments.py``: gives each experiment of a run its own history.
 - ``earlier_files.py``: undoes writes to another experiment's folders.

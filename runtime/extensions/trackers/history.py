@@ -26,16 +26,16 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import NewStartError, StateError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
-from ftrain.comms.protocol.messages import RestorePlan, Skip
+from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.extensions.trackers import experiments
 from ftrain.runtime.extensions.trackers.earlier_files import EarlierFiles, own_temporary
 from ftrain.runtime.extensions.trackers.experiments import Experiments
+from ftrain.runtime.extensions.trackers.logged import Logged, Position, forgotten, now_ms
 
 FOLDER = "trackers"  # in the run directory
 _SET_UP = -1  # the place before the Session; 2n follows n steps, and 2n + 1 is inside the next
-Position = tuple[int, int]  # the place, and how often the key has been logged there
 _RECORD_S = 0.005  # a call waits this long for its record, because a kill may follow at once
 _STALL_S = 10.0  # the longest wait for a read, once per stall, and for the writes at exit
 _WITHOUT_HISTORY = "may start a new run or get values twice"
@@ -43,20 +43,16 @@ _RESTART = "running the script again, so that this run has its own dated folders
 _T = TypeVar("_T")
 
 
-class _Record(msgspec.Struct):
-    newest: dict[str, Position] = msgspec.field(default_factory=dict)
-    skips: int = 0  # these three are the restore plan's
-    replay_until: int = -1
-    skipped: tuple[Skip, ...] = ()  # earlier releases stored only their number
-
-
 class History:
     """One rank's view.  Nothing is written until the script uses a tracker.
 
     ``folder`` is that of the run's first experiment.  The later ones' are beside it.
+    ``travels``: the history is copied between machines, so it may be slightly out of date.
     """
 
-    def __init__(self, folder: Path, rank: int, plan: RestorePlan, launch: str = "") -> None:
+    def __init__(self, folder: Path, rank: int, plan: RestorePlan, launch: str = "", *, travels: bool = False) -> None:
+        self.travels = travels
+        self.restored_place: int | None = None  # once a Session has begun
         self._first_folder, self._rank, self._pid = folder, rank, os.getpid()
         self._launch = launch
         self._experiment: int | None = None  # once the script has used its history
@@ -184,6 +180,7 @@ class History:
     def restored(self, step: int, plan: RestorePlan) -> None:
         """The Session starts a generation at ``step``."""
         self._plan, self._place, self.discarding = plan, 2 * step, False
+        self.restored_place = self._place
         with self._lock:
             for log in self._logs.values():
                 log.begin_generation(plan)
@@ -234,12 +231,20 @@ class History:
     def first_start(self) -> datetime:
         """When any rank of the experiment first asked for this."""
         history, path = self, self._folder / "started"
+        copied = path.with_name("start.json")
 
         def started_s() -> float:
+            with suppress(FileNotFoundError, msgspec.DecodeError):
+                return msgspec.json.decode(copied.read_bytes(), type=float)
             path.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)
-            return path.stat().st_mtime
+            time_s = path.stat().st_mtime
+            # Hosts with run directories of their own have different times, and rank 0's counts.
+            if self.travels and self._rank == 0:
+                with suppress(OSError):
+                    write_atomically(copied, msgspec.json.encode(time_s))
+            return time_s
 
         class Start(datetime):
             def strftime(self, format: str) -> str:
@@ -248,8 +253,11 @@ class History:
 
         return Start.fromtimestamp(self._read(started_s, time.time()))
 
-    def unlogged(self, tracker: str, run: str, keys: Iterable[str]) -> Pending:
-        """The ``keys`` that no earlier attempt has logged to ``run`` at this place."""
+    def unlogged(self, tracker: str, run: str, keys: Iterable[str], correct: Callable[[LoggedValues, int], None] | None = None) -> Pending:
+        """The ``keys`` that no earlier attempt has logged to ``run`` at this place.
+
+        ``correct`` may first change the record, given the place that was restored.
+        """
         if not self.in_rank or threading.current_thread() is not threading.main_thread():
             return Pending(self, None, dict.fromkeys(keys, (0, 0)))  # not in step with training
         if self.discarding:
@@ -259,6 +267,8 @@ class History:
             path = self._path(name, "logged")
             self._logs[name] = LoggedValues(path, self._read(path.read_bytes, b""), self._plan)
         log = self._logs[name]
+        if correct is not None and self.restored_place is not None:
+            correct(log, self.restored_place)
         positions = log.count(self._place, keys)
         if self._place == _SET_UP and self._plan.version is None:
             return Pending(self, log, positions)  # without a Session, any step may come next
@@ -268,7 +278,7 @@ class History:
         log.passed |= new
         return Pending(self, log, new)
 
-    def store(self, log: LoggedValues, record: _Record, positions: dict[str, Position]) -> None:
+    def store(self, log: LoggedValues, record: Logged, positions: dict[str, Position]) -> None:
         """The tracker has these values now.  Any thread may call."""
 
         def updated() -> bytes:
@@ -330,19 +340,24 @@ class LoggedValues:
         self.path = path
         self.passed: dict[str, Position] = {}  # by this process; some may be in a tracker's queue
         try:
-            self.record = msgspec.json.decode(stored, type=_Record)
+            self.record = msgspec.json.decode(stored, type=Logged)
         except msgspec.DecodeError:
-            self.record = _Record()
+            self.record = Logged()
         self.begin_generation(plan)
 
     def begin_generation(self, plan: RestorePlan) -> None:
         """From a failed or skipped step on the values are new, and the tracker must get them."""
         if (step := _first_new_step(self.record, plan)) is not None:
             newest = _before(self.record.newest, step)
-            self.record = _Record(newest, len(plan.skips), plan.replay_until, plan.skips)
+            self.record = Logged(newest, len(plan.skips), plan.replay_until, plan.skips, now_ms())
             self.passed = _before(self.passed, step)
         self.earlier = _newest(self.record.newest, self.passed)
         self._place, self._counts = _SET_UP, Counter[str]()
+
+    def forget_from(self, place: int) -> None:
+        """The tracker has lost the values from ``place`` on."""
+        self.record.newest = {key: min(at, (place, 0)) for key, at in self.record.newest.items()}
+        self.earlier = _newest(self.record.newest, self.passed)
 
     def count(self, place: int, keys: Iterable[str]) -> dict[str, Position]:
         """The position of each key in a call that logs it now."""
@@ -360,7 +375,17 @@ class Pending:
         self, history: History, log: LoggedValues | None, keys: dict[str, Position]
     ) -> None:
         self._history, self._log, self.keys = history, log, keys
-        self._record = log.record if log else _Record()
+        self._record = log.record if log else Logged()
+
+    @property
+    def record(self) -> Logged | None:
+        """The run's record; None for values that are not in step with training."""
+        return self._record if self._log is not None else None
+
+    @property
+    def place(self) -> int:
+        """Where in the run the ``keys`` are logged."""
+        return next((place for place, _ in self.keys.values()), _SET_UP)
 
     def logged(self) -> None:
         """Call it once the tracker has them."""
@@ -373,7 +398,7 @@ def _quietly(call: Callable[[], None]) -> None:
         call()
 
 
-def _first_new_step(record: _Record, plan: RestorePlan) -> int | None:
+def _first_new_step(record: Logged, plan: RestorePlan) -> int | None:
     """The step from which ``plan`` gives other values than those in ``record``, if it does."""
     steps = []
     if len(record.skipped) == record.skips:
@@ -399,4 +424,4 @@ def _newest(first: dict[str, Position], second: dict[str, Position]) -> dict[str
 def forget_logged_values(run_dir: Path) -> None:
     """The run was rolled back by hand, so trackers get the values of the repeated steps."""
     for path in run_dir.glob(f"{FOLDER}/*/*.logged"):
-        path.unlink(missing_ok=True)
+        write_atomically(path, forgotten())

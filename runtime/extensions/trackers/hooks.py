@@ -28,7 +28,9 @@ def follow_trackers(context: RankContext) -> None:
     # A launch that finds no checkpoint has a new seed, and so its trackers start new runs.
     folder = Path(context.run_dir, FOLDER, f"{context.formation.seed:012x}")
     formation = context.formation
-    _history = History(folder, rank_environment().rank, formation.restore, formation.launch)
+    rank = rank_environment().rank
+    travels = bool(context.config.checkpoint.remote)
+    _history = History(folder, rank, formation.restore, formation.launch, travels=travels)
     for module, action in (
         ("wandb", wandb_runs.wrap),
         ("wandb.sdk.lib.service.service_process", wandb_runs.wrap_service),

@@ -6,7 +6,7 @@ The fluent functions, Trainer and Lightning all go through ``MlflowClient``.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
 from types import ModuleType
@@ -14,6 +14,8 @@ from typing import Any
 
 from ftrain.comms.files.background import FileQueue
 from ftrain.runtime.extensions.trackers.history import History, Pending
+from ftrain.runtime.extensions.trackers.logged import now_ms
+from ftrain.runtime.extensions.trackers.server_values import MlflowValues
 from ftrain.runtime.extensions.trackers.wrapping import around
 
 _REOPEN_S = 30.0  # MLflow itself would retry for minutes
@@ -22,6 +24,7 @@ _REOPEN_S = 30.0  # MLflow itself would retry for minutes
 def wrap(history: History, module: ModuleType) -> None:
     """Wrap ``MlflowClient`` in ``module``, which is ``mlflow.tracking.client``."""
     params: dict[str, dict[str, str]] = {}  # of the resumed runs, by id
+    server = _Server(history)
 
     def can_log(run_id: str, key: str, value: object) -> bool:
         """MLflow raises if a parameter changes, such as a path with the time in it."""
@@ -38,6 +41,7 @@ def wrap(history: History, module: ModuleType) -> None:
         earlier = history.recall(name)
         if earlier and (run := _reopen(history, client, earlier, experiment_id)) is not None:
             params[run.info.run_id] = run.data.params
+            server.reopened(client, run)
         else:
             run = original(client, experiment_id, *args, **kw)
             history.remember(name, run.info.run_id)
@@ -56,14 +60,44 @@ def wrap(history: History, module: ModuleType) -> None:
         original: Any, client: Any, run_id: str, key: str, *args: Any, **kwargs: Any
     ) -> Any:
         pending = history.unlogged("MLflow", run_id, [key])
-        if not pending.keys:
+        given = dict(zip(("value", "timestamp", "step"), args, strict=False)) | kwargs
+        if not server.lacks(pending, run_id, key, given.get("step") or 0, given.get("value")):
+            pending.logged()
             return module.RunOperations([])  # an asynchronous caller may wait for it
-        return _record(pending, original(client, run_id, key, *args, **kwargs))
+        result = original(client, run_id, key, *args, **kwargs)
+        server.sent(pending, [key])
+        return _record(pending, result)
 
-    _wrap_batches(history, module, can_log)
+    _wrap_batches(history, module, can_log, server)
 
 
-def _wrap_batches(history: History, module: ModuleType, can_log: Any) -> None:
+class _Server:
+    """Tells which values the server lacks, if the history may have come from a lost machine."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._values: dict[str, MlflowValues] = {}  # by run id
+
+    def reopened(self, client: Any, run: Any) -> None:
+        if self._history.travels:
+            latest = getattr(run.data, "_metric_objs", ())
+            history = partial(client.get_metric_history, run.info.run_id)
+            self._values[run.info.run_id] = MlflowValues(latest, history)
+
+    def lacks(self, pending: Pending, run_id: str, key: str, step: Any, value: Any) -> bool:
+        if key not in pending.keys:
+            return False
+        values = self._values.get(run_id)
+        if values is None or pending.record is None or self._history.restored_place is None:
+            return True
+        return not values.take(pending.record, key, step, value)
+
+    def sent(self, pending: Pending, keys: Iterable[str]) -> None:
+        if self._history.travels and (record := pending.record) is not None:
+            record.sent_ms = record.sent_ms | dict.fromkeys(keys, now_ms())
+
+
+def _wrap_batches(history: History, module: ModuleType, can_log: Any, server: _Server) -> None:
     @around(module.MlflowClient, "log_batch")
     def log_batch(
         original: Any,
@@ -75,10 +109,12 @@ def _wrap_batches(history: History, module: ModuleType, can_log: Any) -> None:
         **kwargs: Any,
     ) -> Any:
         pending = history.unlogged("MLflow", run_id, [metric.key for metric in metrics])
-        new_metrics = [metric for metric in metrics if metric.key in pending.keys]
+        new_metrics = [m for m in metrics if server.lacks(pending, run_id, m.key, m.step, m.value)]
         new_params = [param for param in params if can_log(run_id, param.key, param.value)]
         result = original(client, run_id, new_metrics, new_params, *args, **kwargs)
+        server.sent(pending, [metric.key for metric in new_metrics])
         if result is None and (metrics or params) and not (new_metrics or new_params):
+            pending.logged()
             return module.RunOperations([])  # an asynchronous caller may wait for it
         return _record(pending, result)
 

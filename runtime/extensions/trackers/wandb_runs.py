@@ -15,6 +15,7 @@ from typing import Any
 
 from ftrain.comms.environment import variable
 from ftrain.runtime.extensions.trackers.history import History
+from ftrain.runtime.extensions.trackers.server_values import WandbRows
 from ftrain.runtime.extensions.trackers.wrapping import around
 
 _ARGUMENTS_BEFORE_ID = 3
@@ -25,6 +26,7 @@ _INIT_TIMEOUT_S = 90.0  # W&B's default
 def wrap(history: History, wandb: ModuleType) -> None:
     """Wrap ``wandb``.  With ``WANDB_RUN_ID``, every rank and every call would get the same run."""
     forced: set[str] = set()  # the runs that are being resumed without the script's asking
+    rows: dict[str, WandbRows] = {}  # by run id
 
     @around(wandb, "init")
     def init(original: Any, *args: Any, **kwargs: Any) -> Any:
@@ -47,6 +49,8 @@ def wrap(history: History, wandb: ModuleType) -> None:
         if run is None:
             run = original(*args, **kwargs)
         history.remember(name, str(run.id))
+        if history.travels:
+            rows[run.id] = WandbRows(partial(_next_row, weakref.ref(run)))
         history.on_accept.append(partial(_remember_config, history, weakref.ref(run)))
         if earlier == run.id:
             history.on_leave.append(partial(_put_back, run, history.recall(f"config {earlier}")))
@@ -63,15 +67,32 @@ def wrap(history: History, wandb: ModuleType) -> None:
             for key in set(run.config) - own:
                 del run.config._items[key]
 
+    _wrap_log(history, wandb, rows)
+
+
+def _wrap_log(history: History, wandb: ModuleType, rows: Mapping[str, WandbRows]) -> None:
     @around(getattr(wandb, "Run", None), "log")
     def log(original: Any, run: Any, data: Any, *args: Any, **kwargs: Any) -> None:
         if not (isinstance(data, Mapping) and data and all(isinstance(key, str) for key in data)):
             original(run, data, *args, **kwargs)
             return
-        pending = history.unlogged("W&B", run.id, data)
-        if pending.keys:
+        own = rows.get(run.id) if history.in_rank else None
+        pending = history.unlogged("W&B", run.id, data, own.compare if own else None)
+        if not pending.keys:
+            return
+        given = dict(zip(("step", "commit"), args, strict=False)) | kwargs
+        call = pending.record, pending.place, given.get("step"), given.get("commit")
+        if not (own and own.is_on_server(*call)):
             original(run, {key: data[key] for key in pending.keys}, *args, **kwargs)
-            pending.logged()
+        pending.logged()
+
+
+def _next_row(reference: weakref.ref[Any]) -> int:
+    with suppress(Exception):  # W&B's own errors, as for a run that several processes share
+        run = reference()
+        if run is not None and not (run.offline or run.disabled):
+            return int(run.step)
+    return -1
 
 
 def wrap_service(history: History, module: ModuleType) -> None:
