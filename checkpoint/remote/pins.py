@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
+from ftrain.checkpoint.remote.records import is_copy_of
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.directory import explained, make_folders, replace_file
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -22,7 +23,7 @@ _COMMON_NAME = "uploaded_pins.json"
 def download_pins(store: RemoteStore, local: DurableStore) -> None:
     """Add the store's new pins to ``local``, so that a rank can remove them later."""
     common = _common(store, local)
-    if new := store.pinned() - common:
+    if (new := store.pinned() - common) and is_copy_of(store, local):
         for key in new:
             with explained(local.directory, 0):
                 make_folders(local.directory / str(key[0]))
@@ -33,7 +34,9 @@ def download_pins(store: RemoteStore, local: DurableStore) -> None:
 def upload_pins(store: RemoteStore, local: DurableStore) -> None:
     """Repeat in the store what was pinned and unpinned in ``local``."""
     here = local.pinned()
-    common = _common(store, local)  # second, because a directory that was just deleted unpins nothing
+    common = _common(
+        store, local
+    )  # second, because a directory that was just deleted unpins nothing
     for key in here ^ common:
         store.pin(key, pinned=key in here)
     if here != common:
@@ -51,4 +54,6 @@ def _common(store: RemoteStore, local: DurableStore) -> frozenset[VersionKey]:
 
 def _store_common(store: RemoteStore, local: DurableStore, keys: frozenset[VersionKey]) -> None:
     with suppress(OSError):  # on a full disk, the same pins are copied again
-        replace_file(local.directory / _COMMON_NAME, msgspec.json.encode((store.name, sorted(keys))))
+        replace_file(
+            local.directory / _COMMON_NAME, msgspec.json.encode((store.name, sorted(keys)))
+        )

@@ -19,7 +19,9 @@ def is_copy_of(store: RemoteStore, local: DurableStore) -> bool:
 
 def read_records(store: RemoteStore, local: DurableStore, *, survey: bool) -> StoreRecords:
     """The object.  With ``survey``, also what a listing of the store says about it."""
-    content, tag = store.place.get_tagged(RECORDS_NAME) or (None, None)
+    found = store.place.get_tagged(RECORDS_NAME)
+    content = found.content if found else None
+    tag = found.tag if found else None
     rollback = store.marks().rollback
     rolled_back = rollback.fence if rollback else 0
     if not survey:
@@ -34,5 +36,7 @@ def write_records(store: RemoteStore, local: DurableStore, content: bytes, tag: 
     store.require_owner()
     # With a rewind's skips but without its marks, a launch would resume after the spike.
     store.add_marks(local.marks())
-    if not store.place.put_if(RECORDS_NAME, content, tag):
-        raise ObjectStoreError(f"another process has just written {store.place.where(RECORDS_NAME)}")
+    if store.place.put_if(RECORDS_NAME, content, tag) is None:
+        raise ObjectStoreError(
+            f"another process has just written {store.place.where(RECORDS_NAME)}"
+        )

@@ -29,6 +29,7 @@ from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.agent.hardware import HardwareMonitor, open_sources
 from ftrain.launch.agent.health import HealthCheck
 from ftrain.launch.agent.idle_spare import fetch_while_idle
+from ftrain.launch.agent.node_records import NodeRecords
 from ftrain.launch.agent.rank_runner import RankRunner
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.rescue import Rescue
@@ -119,6 +120,9 @@ class Agent:
             job, self._machine, self._driver.pump, self._ranks.monitor.is_still_cut
         )
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
+        checkpoints = Path(job.config.checkpoint.dir)
+        self._records = NodeRecords(Path(job.run_dir), checkpoints, self._coordinator)
+        self._coordinator.on_records = self._records.receive
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots
         self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
@@ -153,13 +157,16 @@ class Agent:
         fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
         tasks.append(self._loop.create_task(fetching))
         tasks.append(self._loop.create_task(self._sources.run()))
+        tasks.append(self._loop.create_task(self._records.run()))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(
             END_SIGNAL, lambda: tasks.append(self._loop.create_task(self._give_up()))
         )
         try:
-            return await self._over
+            code = await self._over
+            await self._records.finish()
+            return code
         finally:
             for task in tasks:
                 task.cancel()

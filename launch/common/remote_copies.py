@@ -12,7 +12,7 @@ import math
 import signal
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -35,6 +35,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreFetchFences,
     StoreFetchFiles,
     StoreFile,
+    StorePins,
     StorePublish,
     StoreSweep,
     StoreUpload,
@@ -48,6 +49,7 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError, StateError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.monitoring.events import EventLog
+from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.events import CopiedEvent, CopyFailedEvent, write_event
 from ftrain.launch.common.shared_transfer import COORDINATOR, FilesByNode, Move, Transfer, lead
@@ -94,6 +96,7 @@ class RemoteCopies:
         self._spread = spread or _all_here
         self.active: frozenset[VersionKey] = frozenset()  # being copied: not to be removed
         self.pins: Callable[[], Sequence[int]] = tuple  # as in Retention
+        self.before_manifest: Callable[[], Awaitable[None]] | None = None
         self.failures: Counter[str] = Counter()  # by kind
         self._config = config
         self._durable = durable
@@ -102,11 +105,13 @@ class RemoteCopies:
         self._on_failed = on_failed
         self._client = store_client(config, on_told, low_priority=low_priority, owner=owner)
         self._copied: VersionKey | None = None
+        self._pinned: frozenset[VersionKey] | None = None  # as the store was told last
         self._turn = 0  # of remote_every_steps: the newest that came
         self._due = asyncio.Event()
         self._began_s = -math.inf  # of the newest copy
         self._gap_s: float | None = None  # a checkpoint that comes this much later is copied
         self._running: asyncio.Task[Any] | None = None
+        self._failed_pins: set[str] = set()
         self._unswept = False  # older copies could not be removed, last time
         self._failing = ""  # kind of the newest failure; "": the newest copy went well
 
@@ -187,12 +192,15 @@ class RemoteCopies:
         if not versions or versions[0].key == self._copied:
             if (await off_loop(self._durable.marks)).marks:
                 await self._begin_fences()  # they may be about copies
+            if versions:
+                await self._copy_pinned(versions)
             return
         version = versions[0]
         self.active = frozenset({version.key})
-        began_s = time.monotonic()
         try:
             await self._begin_fences()
+            await self._copy_pinned(versions, only_newer=True)
+            began_s = time.monotonic()
             node_bytes = await self._copy(version)
         finally:
             self.active = frozenset()
@@ -208,7 +216,52 @@ class RemoteCopies:
                 "behind_s": round(time.time() - version.manifest.written_s, 3),
             }
         )
-        await self._sweep()
+        if await self._copy_pinned(versions):
+            await self._sweep()
+
+    async def _copy_pinned(
+        self, versions: Sequence[DurableVersion], *, only_newer: bool = False
+    ) -> bool:
+        """Copy the pins, and the pinned ones of the older ``versions``; whether the pins are there.
+
+        ``only_newer``: only those that take the store's run further.  They go before the newest
+        checkpoint, which counts on an earlier trainer's.  Older runs must not delay that one.
+        """
+        has_pins = False
+        try:
+            pinned = await off_loop(self._durable.pinned)
+            if pinned == self._pinned or (only_newer and not pinned):
+                return True
+            request = StorePins(str(self._durable.directory), upload=True)
+            await _ask(self._client, request, StoreDone)
+            has_pins = True
+            wanted = [one for one in reversed(versions[1:]) if one.key in pinned]
+            is_complete = await self._copy_missing(wanted, only_newer=only_newer)
+            self._pinned = pinned if is_complete and not only_newer else None
+        except FtrainError as error:
+            self._pin_failed("the pins", error)
+        return has_pins
+
+    async def _copy_missing(self, wanted: Sequence[DurableVersion], *, only_newer: bool) -> bool:
+        if not wanted:
+            return True
+        held = await _ask(self._client, StoreAskVersions(), StoreVersions)
+        there = {(one.fence, one.version.step) for one in held.versions}
+        is_complete = True
+        for version in wanted:
+            if version.key in there or (only_newer and not (there and version.key > max(there))):
+                continue
+            try:
+                await self._copy(version)
+            except (CorruptionError, StateError) as error:  # the others may be intact
+                self._pin_failed(f"the pinned checkpoint of step {version.step}", error)
+                is_complete = False
+        return is_complete
+
+    def _pin_failed(self, what: str, error: FtrainError) -> None:
+        again = what in self._failed_pins
+        self._failed_pins.add(what)
+        self._on_failed(f"{what} could not be copied: {error}", type(error).__name__, again)
 
     async def _sweep(self) -> None:
         """Delete older copies; where that is not allowed, the new one is there all the same."""
@@ -229,6 +282,8 @@ class RemoteCopies:
         done = await self._spread(version, here)
         files = tuple(file for part in done.values() for file in part)
         manifest = version.manifest
+        if self.before_manifest is not None:
+            await self.before_manifest()
         if not await off_loop(exists, version.path):
             raise StateError(f"step {version.step} was deleted here while it was copied")
         publish = StorePublish(
@@ -246,10 +301,18 @@ class RemoteCopies:
 
 
 async def fetch_newest(
-    config: CheckpointConfig, durable: DurableStore, say: Say, hosts: int = 1, *, owner: str = ""
+    config: CheckpointConfig,
+    durable: DurableStore,
+    say: Say,
+    hosts: int = 1,
+    *,
+    owner: str = "",
+    withdrawn: Collection[VersionId] = (),
 ) -> str:
     """Put the newest version of the store that is whole into ``durable``, if it is newer than all
     that is whole there and of the same history.  The job's other ``hosts`` may help.
+
+    Pinned checkpoints stay in the store, where the ranks read one if they need it.
 
     Returns:
         The id of the run whose history it is of; empty when nothing was fetched.
@@ -261,7 +324,9 @@ async def fetch_newest(
     here = await asyncio.to_thread(durable.versions)
     client = store_client(config, say, low_priority=False, owner=owner)
     try:
-        return await _fetch_newer(client, durable, say, hosts)
+        run_id = await _fetch_newer(client, durable, say, hosts, withdrawn)
+        await _ask(client, StorePins(str(durable.directory), upload=False), StoreDone)
+        return run_id
     except ObjectStoreError as error:
         if not here:
             raise
@@ -271,13 +336,20 @@ async def fetch_newest(
         await client.close()
 
 
-async def _fetch_newer(client: StoreClient, durable: DurableStore, say: Say, hosts: int) -> str:
+async def _fetch_newer(
+    client: StoreClient,
+    durable: DurableStore,
+    say: Say,
+    hosts: int,
+    withdrawn: Collection[VersionId],
+) -> str:
     held = await _ask(client, StoreAskVersions(str(durable.directory)), StoreVersions)
     here = await asyncio.to_thread(durable.versions)  # now with the store's marks
     for problem in held.problems:
         say(problem)
     lacks = f"step {here[0].step} is the newest whole one here" if here else "none is here"
-    for version in held.versions:
+    usable = [one for one in held.versions if one.version not in withdrawn]
+    for version in usable:
         step, size = version.version.step, -(-version.nbytes // _MIB)
         if here and not _goes_beyond(version, here[0], durable):
             continue
@@ -290,7 +362,7 @@ async def _fetch_newer(client: StoreClient, durable: DurableStore, say: Say, hos
         # The version may be of another run: one that was imported, which this run began with.
         records = await asyncio.to_thread(durable.fence_files)
         return records[-1].run_id if records else version.run_id  # damaged ones do not come
-    if not here and (held.versions or held.problems):
+    if not here and (usable or held.problems):
         raise CorruptionError(
             f"no checkpoint in {client.name} is intact: repair it, or start over with"
             " checkpoint.remote= at another place"

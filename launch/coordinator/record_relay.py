@@ -137,7 +137,9 @@ class RecordRelay:
         records = await off_loop(self._files.scan) if needs_files else {}
         for node, link in due.items():
             if self._links[node] is link:
-                wanted = (one for one in records.values() if one.name.startswith(link.private or ()))
+                wanted = (
+                    one for one in records.values() if one.name.startswith(link.private or ())
+                )
                 link.offered, link.has_more = link.peer.lacks(wanted)
                 link.begun_round = current
                 offer = RecordsOffer(link.connection, self._marker, self._launch, link.offered)

@@ -31,7 +31,9 @@ _UPLOADED = re.compile(
     re.ASCII,
 )
 # A "cached-" file names a result on its own host's disk.
-_OF_THE_LAUNCH = re.compile(rf"checkpoints/bucket\.json|{HANDOFF}(?!cached-)[\w-]{{1,99}}", re.ASCII)
+_OF_THE_LAUNCH = re.compile(
+    rf"checkpoints/bucket\.json|{HANDOFF}(?!cached-)[\w-]{{1,99}}", re.ASCII
+)
 
 
 def is_uploaded(name: str) -> bool:

@@ -34,10 +34,9 @@ class _Recovery(msgspec.Struct):
 
 
 class _End(msgspec.Struct):
-    """Two fields of a supervisor's ``*.ended``."""
+    """One field of a supervisor's ``*.ended``."""
 
     exit_code: int
-    stopped: bool = False
 
 
 def withdrawn_in(records: Mapping[str, FileCopy]) -> frozenset[VersionId]:

@@ -43,7 +43,9 @@ class RunRecords(JobFeature):
         checkpoints = Claim(job.directories.checkpoint_dir, job.launch).path
         warn = job.log.announce_warning
         # The uploads' own process may be busy with a checkpoint for minutes.
-        self._client = store_client(config, lambda text: None, low_priority=False)
+        self._client = store_client(
+            config, lambda text: None, low_priority=False, owner=uploads.owner
+        )
         self._bucket = BucketRecords(self._client, run_dir, checkpoints, warn)
         if uploads.copies is not None:
             uploads.copies.before_manifest = self.upload

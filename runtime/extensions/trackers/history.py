@@ -50,7 +50,9 @@ class History:
     ``travels``: the history is copied between machines, so it may be slightly out of date.
     """
 
-    def __init__(self, folder: Path, rank: int, plan: RestorePlan, launch: str = "", *, travels: bool = False) -> None:
+    def __init__(
+        self, folder: Path, rank: int, plan: RestorePlan, launch: str = "", *, travels: bool = False
+    ) -> None:
         self.travels = travels
         self.restored_place: int | None = None  # once a Session has begun
         self._first_folder, self._rank, self._pid = folder, rank, os.getpid()
@@ -253,7 +255,13 @@ class History:
 
         return Start.fromtimestamp(self._read(started_s, time.time()))
 
-    def unlogged(self, tracker: str, run: str, keys: Iterable[str], correct: Callable[[LoggedValues, int], None] | None = None) -> Pending:
+    def unlogged(
+        self,
+        tracker: str,
+        run: str,
+        keys: Iterable[str],
+        correct: Callable[[LoggedValues, int], None] | None = None,
+    ) -> Pending:
         """The ``keys`` that no earlier attempt has logged to ``run`` at this place.
 
         ``correct`` may first change the record, given the place that was restored.
