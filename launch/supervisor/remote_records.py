@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -19,7 +21,8 @@ from ftrain.launch.common.records.bucket import BucketRecords
 from ftrain.launch.common.records.catalog import CHECKPOINTS
 from ftrain.launch.common.remote_copies import Say, store_client, until_stopped
 
-_LOOK_S = 30.0
+_LOOK_S = 10.0
+_LOOK_EVERY_S = 30.0
 _LAST_UPLOAD_S = 10.0  # the last checkpoint waits for it
 
 
@@ -40,12 +43,31 @@ async def download_records(
             return frozenset()
 
 
-async def uploaded_file(config: CheckpointConfig, run_dir: Path, path: Path) -> bytes | None:
-    """The store's copy of a record in the checkpoint directory, if it has one and answers."""
-    async with _opened(config, run_dir, path.parent, lambda text: None) as records:
-        with suppress(FtrainError, TimeoutError):  # the first host's download reports the store
-            return await asyncio.wait_for(records.read(f"{CHECKPOINTS}/{path.name}"), _LOOK_S)
-    return None
+class UploadedFile:
+    """The store's copy of the record at ``path``, which is in the checkpoint directory."""
+
+    def __init__(self, config: CheckpointConfig, run_dir: Path, path: Path) -> None:
+        self._config = config
+        self._run_dir = run_dir
+        self._path = path
+        self._content = b""
+        self._next_look_s = 0.0
+
+    def read(self) -> bytes:
+        """Its content, or b"".  Blocks, but asks the store only now and then."""
+        has_store = self._config.remote and self._config.enabled
+        if has_store and not self._content and time.monotonic() >= self._next_look_s:
+            self._next_look_s = time.monotonic() + _LOOK_EVERY_S
+            # The caller may be in an event loop.  The first host's download reports a bad store.
+            with ThreadPoolExecutor(1) as thread, suppress(FtrainError, TimeoutError):
+                self._content = thread.submit(asyncio.run, self._look()).result()
+        return self._content
+
+    async def _look(self) -> bytes:
+        path = self._path
+        async with _opened(self._config, self._run_dir, path.parent, lambda text: None) as records:
+            reading = records.read(f"{CHECKPOINTS}/{path.name}")
+            return await asyncio.wait_for(reading, _LOOK_S) or b""
 
 
 async def upload_last_records(job: JobSpec, launch: str, say: Say) -> None:

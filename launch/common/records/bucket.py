@@ -124,14 +124,14 @@ class BucketRecords:
             answer = await self._ask(survey=True)
         if answer.is_foreign:
             return  # the upload of a checkpoint reports that
-        records: dict[str, FileCopy] = {}
+        stored: dict[str, FileCopy] = {}
         with suppress(CorruptionError):
-            records = await off_loop(self._decode if has_seen else self._resumed, answer)
+            stored = await off_loop(self._decode, answer)
         if has_seen:
-            # What the download has left out must not come back with the next checkpoint.
-            records = {name: _successor(records.get(name), one) for name, one in local.items()}
+            records = {name: _successor(stored.get(name), one) for name, one in local.items()}
         else:
-            records |= {name: max(one, records.get(name, one)) for name, one in local.items()}
+            records = resumed_at(stored, answer.newest)
+            records |= {name: one for name, one in local.items() if one >= stored.get(name, one)}
         kept = fitting(records.values(), _BYTES_MAX)
         if left_out := self._files.oversized | (records.keys() - {one.name for one in kept}):
             self._warn_once(
