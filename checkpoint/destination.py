@@ -6,6 +6,7 @@ from ftrain.checkpoint.protocol.bucket_access import BucketAccess
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import ConfigError
 
@@ -45,6 +46,23 @@ def rank_store(context: RankContext | None, directory: str) -> DurableStore:
     if context is None:
         return DurableStore(directory)
     return open_store(directory, BucketAccess.of(context.config), "", context.formation.bucket)
+
+
+def store_holding(key: VersionKey, context: RankContext | None, directory: str) -> DurableStore:
+    """Where a rank finds an earlier run's checkpoint.  A new machine has only that one's pin."""
+    store = rank_store(context, directory)
+    if context is None or not (store.is_local and context.config.checkpoint.remote):
+        return store
+    if key in store.published_keys() or key not in store.pinned():
+        return store
+    return open_store(directory, BucketAccess.of(context.config), "", "")
+
+
+def store_of_manifest(where: str, context: RankContext | None, directory: str) -> DurableStore:
+    """The store from which a rank reads the checkpoint whose manifest has this path or URI."""
+    if context is None or "://" not in where:
+        return DurableStore(directory)
+    return open_store(directory, BucketAccess.of(context.config), "", "")
 
 
 def rank_writer(context: RankContext, local_ranks: int) -> DurableStore:

@@ -19,6 +19,8 @@ Checkpoints:
 - ``ownership.py``: takes the prefix for one job, and checks that job's rights.
 - ``common_history.py``: whether a checkpoint directory may continue the prefix.
 - ``upload.py``: compresses and uploads one rank's file.
+- ``pins.py``: keeps the pins of the directory and the store equal.
+- ``records.py``: the object with the run's records.
 - ``fetch.py``: downloads a checkpoint into the checkpoint directory.
 
 Direct uploads, which the job's own processes make:

@@ -23,9 +23,11 @@ from ftrain.checkpoint.formats.manifest import FileRecord, stated_version
 from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.fetch import fetch, fetch_fences, fetch_files
+from ftrain.checkpoint.remote.pins import download_pins, upload_pins
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.messages import (
     Answer,
+    StoreAskRecords,
     StoreAskVersions,
     StoreBeginFences,
     StoreDone,
@@ -35,8 +37,10 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreFetchFiles,
     StoreFile,
     StoreHold,
+    StorePins,
     StoreProgress,
     StorePublish,
+    StorePutRecords,
     StoreSetup,
     StoreSweep,
     StoreTold,
@@ -45,6 +49,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreVersion,
     StoreVersions,
 )
+from ftrain.checkpoint.remote.records import is_copy_of, read_records, write_records
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
@@ -82,6 +87,9 @@ class Worker:
             StoreFetchFiles: self._fetch_files,
             StoreFetchFences: self._fetch_fences,
             StoreSweep: self._sweep,
+            StorePins: self._pins,
+            StoreAskRecords: self._ask_records,
+            StorePutRecords: self._put_records,
         }
 
     def serve(self) -> None:
@@ -113,15 +121,10 @@ class Worker:
 
     def _begin_fences(self, request: StoreBeginFences) -> Answer:
         local = DurableStore(request.directory)
-        if (marks := local.marks()) != Marks() and self._is_copy_of(local):
+        if (marks := local.marks()) != Marks() and is_copy_of(self._store, local):
             self._store.add_marks(marks)  # first: a fence alone would let a sweep delete too much
         send_fences(local, self._store)
         return StoreDone()
-
-    def _is_copy_of(self, local: DurableStore) -> bool:
-        """Whether the store is this run's: marks of another run would hide good checkpoints."""
-        here, there = ({file.run_id for file in one.fence_files()} for one in (local, self._store))
-        return not (here and there) or bool(here & there)
 
     def _upload(self, request: StoreUpload) -> Answer:
         path = Path(request.directory, str(request.fence), f"{request.step}.json")
@@ -161,7 +164,7 @@ class Worker:
         if request.directory:
             local = DurableStore(request.directory)
             here, there = local.marks(), self._store.marks()
-            if here != there and self._is_copy_of(local):
+            if here != there and is_copy_of(self._store, local):
                 self._store.add_marks(here)
                 local.add_marks(there)
         survey = self._store.survey()
@@ -195,6 +198,18 @@ class Worker:
     def _sweep(self, request: StoreSweep) -> Answer:
         policy = Retention.of_job(request.keep_last, request.keep_every, request.pins)
         return StoreDone(self._store.sweep(policy, request.run_id, active=request.active))
+
+    def _pins(self, request: StorePins) -> Answer:
+        copy = upload_pins if request.upload else download_pins
+        copy(self._store, DurableStore(request.directory))
+        return StoreDone()
+
+    def _ask_records(self, request: StoreAskRecords) -> Answer:
+        return read_records(self._store, DurableStore(request.directory), survey=request.survey)
+
+    def _put_records(self, request: StorePutRecords) -> Answer:
+        write_records(self._store, DurableStore(request.directory), request.content, request.tag)
+        return StoreDone()
 
     # ---- reports
 

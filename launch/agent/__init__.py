@@ -58,6 +58,7 @@ Snapshots and checkpoints:
 - ``transfers.py``: reports the progress of a rebuild, a restore or a checkpoint write.
 - ``copy_times.py``: puts the newest committed and protected snapshots into the telemetry pages.
 - ``rescue.py``: has the survivors write a checkpoint when no coordinator comes back.
+- ``node_records.py``: exchanges the run's records with the coordinator.
 - ``uploader.py``: uploads this node's part of a checkpoint, in a child process.
 """
 

@@ -30,6 +30,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.agent.oversized import post_what_fits
 from ftrain.launch.common.leader_address import coordinator_channel
+from ftrain.launch.common.records.relay import RecordsOffer
 from ftrain.launch.common.save_messages import SaveOrder
 from ftrain.launch.common.upload_orders import UploadCancel, UploadOrder
 
@@ -61,6 +62,7 @@ class CoordinatorClient:
         self._on_directive = on_directive
         self._on_store = on_store
         self.on_diagnosis: Callable[[_DiagnosisOrder], None] | None = None
+        self.on_records: Callable[[RecordsOffer], None] | None = None
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
         self.on_repair: Callable[[RepairOrder], None] | None = None
         self.on_save: Callable[[SaveOrder], None] | None = None
@@ -133,6 +135,8 @@ class CoordinatorClient:
             self._on_store(message)
         elif isinstance(message, _DiagnosisOrder) and self.on_diagnosis:
             self.on_diagnosis(message)
+        elif isinstance(message, RecordsOffer) and self.on_records:
+            self.on_records(message)
         elif isinstance(message, UploadOrder | UploadCancel) and self.on_upload:
             self.on_upload(message)
         elif isinstance(message, RepairOrder) and self.on_repair:

@@ -30,6 +30,7 @@ Checkpoints:
 - ``own_checkpoints.py``: finds a script's own checkpoints, and the arguments that load one.
 - ``prefix_lease.py``: takes, renews and releases the ownership of ``checkpoint.remote``.
 - ``remote_copies.py``: downloads checkpoints from an object store, and uploads them.
+- ``records/``: carries the run's small files to the object store and to other hosts.
 - ``shared_transfer.py``: shares such a transfer among hosts while there is no coordinator.
 - ``upload_orders.py``: the upload messages between the coordinator and the agents.
 

@@ -25,6 +25,7 @@ What the features use:
 - ``nodes.py``: adds host names to messages, since the protocols know nodes only by number.
 - ``own_steps.py``: makes messages count in a run's own steps, since the protocols know stored ones.
 - ``checkpoints.py``: access to the checkpoint directory.
+- ``record_relay.py``: exchanges the run's records with the agents.
 - ``upload_dispatch.py``: divides an upload among the nodes.
 - ``store_requests.py``: asks an agent to open a generation's TCPStore.
 - ``checked_incidents.py``: holds an incident's record back until the restart check has a result.

@@ -33,6 +33,7 @@ Several hosts:
 - ``etcd_rendezvous.py``: does the same with ``store=etcd``.
 - ``secret_file.py``: shares the job secret through the run directory.
 - ``remote_prefix.py``: owns ``checkpoint.remote`` during the download and the last upload.
+- ``remote_records.py``: downloads the run's records before the job, and uploads them after it.
 - ``transfer_help.py``: does this host's part of a download or upload that another host leads.
 - ``scheduler_job.py``: makes a host that starts after the run's end exit with the recorded code.
 

@@ -25,6 +25,7 @@ from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import copy_last
+from ftrain.launch.supervisor.remote_records import UploadedFile
 from ftrain.launch.supervisor.transfer_help import assist_last_upload
 
 EXIT_REPEATED = 70  # EX_SOFTWARE: in place of 1, for a failure that other hosts would repeat
@@ -73,6 +74,7 @@ class SchedulerJob:
         # A job may launch several scripts in turn, or one with different arguments.
         key = ascii((self._id, tuple(argv), script_digest))
         self._path = folder / f"{hashlib.sha256(key.encode()).hexdigest()[:16]}.ended"
+        self._uploaded = UploadedFile(config.checkpoint, run_dir, self._path)
 
     def exit_code(self, code: int, *, repeats: bool) -> int:
         """What a host exits with when its job ends with ``code``."""
@@ -129,4 +131,6 @@ class SchedulerJob:
     def _read(self) -> RecordedEnd | None:
         with suppress(OSError, *BAD_INPUT):
             return msgspec.json.decode(self._path.read_bytes(), type=RecordedEnd)
+        with suppress(*BAD_INPUT):
+            return msgspec.json.decode(self._uploaded.read(), type=RecordedEnd)
         return None

@@ -92,6 +92,7 @@ from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.own_directory import DirectoryChoice
 from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.launch.supervisor.remote_prefix import close_prefix, open_prefix
+from ftrain.launch.supervisor.remote_records import download_records, upload_last_records
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
@@ -272,6 +273,7 @@ def _launch_job(
     job = _job(request, script, config, directory, secret, listener)
     job = dataclasses.replace(job, remote_owner=owner)
     if place.first:
+        scheduled.raise_if_ended()  # it may have ended while this host waited for the bucket
         notes += changed_arguments(job)
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear_if_untrusted()
@@ -506,6 +508,9 @@ async def _end_uploads(job: JobSpec, launch: str, code: int, *, leads: bool) -> 
     """Upload the last checkpoint and release the prefix; returns the exit code."""
 
     async def upload() -> None:
+        if leads:
+            with _printer(job.config.events) as say:
+                await upload_last_records(job, launch, say)
         if job.config.checkpoint.remote_end_s > 0 and code != UsageError.exit_code:
             await _upload_last(job, launch, leads=leads)
 
@@ -566,8 +571,11 @@ async def _fetch(config: FtrainConfig, directory: RunDirectory, secret: str) -> 
     with _printer(config.events) as say:
 
         async def download() -> None:
+            withdrawn = await download_records(config.checkpoint, directory.path, local, say)
             hosts = _hosts(config.launch)
-            run_id = await fetch_newest(config.checkpoint, local, say, hosts, owner=holder.token)
+            run_id = await fetch_newest(
+                config.checkpoint, local, say, hosts, owner=holder.token, withdrawn=withdrawn
+            )
             if run_id and not config.launch.run_id:
                 directory.adopt(run_id)
 

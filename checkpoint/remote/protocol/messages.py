@@ -124,6 +124,31 @@ class StoreSweep:
     pins: tuple[int, ...] = ()  # as in Retention
 
 
+@dataclass(frozen=True, slots=True)
+class StorePins:
+    """Copy the changed pins from ``directory``, or else to it.  Answer: :class:`StoreDone`."""
+
+    directory: str
+    upload: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StoreAskRecords:
+    """Answer: :class:`StoreRecords`."""
+
+    directory: str
+    survey: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StorePutRecords:
+    """Replace the run's records, after the marks of ``directory``.  Answer: :class:`StoreDone`."""
+
+    directory: str
+    content: bytes
+    tag: str | None  # of the object that it replaces
+
+
 Request = (
     StoreHold
     | StoreBeginFences
@@ -134,6 +159,9 @@ Request = (
     | StoreFetchFiles
     | StoreFetchFences
     | StoreSweep
+    | StorePins
+    | StoreAskRecords
+    | StorePutRecords
 )
 
 # ---------------------------------------------------------------- from the process
@@ -208,7 +236,18 @@ class StoreFailed:
     text: str
 
 
-Answer = StoreDone | StoreHeld | StoreUploaded | StoreVersions
+@dataclass(frozen=True, slots=True)
+class StoreRecords:
+    """The object with the run's records, if there is one.  The last two fields need a survey."""
+
+    content: bytes | None
+    tag: str | None
+    rollback: int  # the generation of the store's newest rollback; 0: none
+    newest: tuple[int, int] | None = None  # checkpoint, in the store or in the directory
+    is_foreign: bool = False  # the store has another run than the directory
+
+
+Answer = StoreRecords | StoreDone | StoreHeld | StoreUploaded | StoreVersions
 
 MESSAGES: tuple[type, ...] = (
     StoreSetup,
@@ -222,6 +261,10 @@ MESSAGES: tuple[type, ...] = (
     StoreFetchFiles,
     StoreFetchFences,
     StoreSweep,
+    StorePins,
+    StoreAskRecords,
+    StorePutRecords,
+    StoreRecords,
     StoreProgress,
     StoreTold,
     StoreDone,

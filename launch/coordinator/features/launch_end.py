@@ -9,6 +9,7 @@ from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
 from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.coordinator.features.publishing import Publishing
+from ftrain.launch.coordinator.features.records import RunRecords
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.last_line import last_line, left_behind_note, log_note
 from ftrain.launch.coordinator.remedies import remedy_note
@@ -37,6 +38,7 @@ class LaunchEnd(JobFeature):
         if end.exit_code != EXIT_FORCED:
             await publishing.discover_last()
             await job.features[ReplicaRepair].stored()
+            await job.features[RunRecords].collect()
         if end.exit_code in (0, EXIT_SAVED):
             await publishing.last_sweep()
         account = job.log.summary.account

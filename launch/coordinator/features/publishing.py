@@ -17,6 +17,7 @@ from ftrain.launch.coordinator.features.base import EffectHandlers, JobContext, 
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.lost_directories import LostDirectories
+from ftrain.launch.coordinator.features.records import RunRecords
 from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.save_requests import takes_snapshots
 from ftrain.launch.coordinator.features.uploads import Uploads
@@ -128,6 +129,8 @@ class Publishing(JobFeature):
         world_size = len(machine.members) * job.spec.local_world
         # A generation that a stop has overtaken may still be recording its fence.
         await self.fence_recorded()
+        if not self.checkpoints.store.is_local:
+            await job.features[RunRecords].upload()
         lost = self._lost_stages.get(effect.fence, ())
         publish = partial(self.checkpoints.publisher.publish, lost_stages=lost)
         # The sweep ends before the machine is answered, so nothing is written meanwhile.

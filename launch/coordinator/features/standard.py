@@ -25,6 +25,7 @@ from ftrain.launch.coordinator.features.progress import Progress
 from ftrain.launch.coordinator.features.protection_costs import ProtectionCosts
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.rates import JobRates
+from ftrain.launch.coordinator.features.records import RunRecords
 from ftrain.launch.coordinator.features.rendezvous import Rendezvous
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.features.requested_saves import RequestedSaves
@@ -76,6 +77,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     RunChoice,
     GraceCheck,
     JobInterval,
+    RunRecords,
     # The job's protection.  A lapse is a sign of trouble, which the failure rate counts.
     ParityCoverage,
     ProtectionCosts,

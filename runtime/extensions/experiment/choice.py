@@ -20,7 +20,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from ftrain.checkpoint.destination import rank_store
+from ftrain.checkpoint.destination import rank_store, store_holding
 from ftrain.comms.environment import RankEnvironment, TypedCommand
 from ftrain.comms.errors import NewStartError
 from ftrain.comms.generated import command_digests, is_same_command, job_ids
@@ -246,8 +246,10 @@ class Chooser:
         """Where its state is: "" for the planned restore, or else a manifest; None if nowhere."""
         if record is self._saved[-1] and self.reads_plan:
             return ""
-        store = rank_store(self._environment.context, str(self._directory))
-        found = store.versions() if record.checkpoint else ()
+        if record.checkpoint is None:
+            return None
+        context = self._environment.context
+        found = store_holding(record.checkpoint, context, str(self._directory)).versions()
         return next((one.where for one in found if one.key == record.checkpoint), None)
 
     # ---- the choice

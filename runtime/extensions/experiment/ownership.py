@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from ftrain.checkpoint.destination import rank_store
+from ftrain.checkpoint.destination import rank_store, store_of_manifest
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
@@ -259,7 +259,7 @@ class Experiment(Owner):
         if not self.choice.path:
             return None
         training, path = self._run.training, self.choice.path
-        store = rank_store(self.environment.context, self.directory)
+        store = store_of_manifest(path, self.environment.context, self.directory)
         readers = file_readers(self.environment.local_world_size)
         try:
             with closing(LazyFiles(store.stated(path))) as files:
