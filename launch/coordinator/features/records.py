@@ -6,7 +6,6 @@ import asyncio
 import time
 from contextlib import suppress
 
-from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import Formation, Notice
@@ -99,7 +98,7 @@ class RunRecords(JobFeature):
             return
         if job.state.observed.current.copied is None and not self._has_downloaded(formation):
             text = (
-                f"ftrain: {place_name(job.spec.config.checkpoint.remote)} gets the run's checkpoints"
+                f"ftrain: {self._client.name} gets the run's checkpoints"
                 " and records. Logs, events, caches and the script's own files stay behind,"
                 " including TensorBoard's files, a trainer's checkpoints and the saved model"
             )

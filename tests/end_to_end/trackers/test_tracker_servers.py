@@ -4,6 +4,8 @@ An attempt is a process with the wrappers and a history, but without a launch.
 """
 
 import re
+import shutil
+from functools import partial
 
 import pytest
 from forked_script import imported, python
@@ -163,3 +165,52 @@ def test_mlflow_reopens_a_run_with_one_request_or_else_creates_one(tmp_path):
             shown = attempt(tmp_path, server, limit + MLFLOW)
             assert reason in shown.partition("can't be reopened")[2]
     assert len(server.runs) == 4
+
+
+TRAVELLING = """
+import shutil
+history.travels = True
+{opens}
+history.restored({first}, history._plan)
+for step in range({first}, {last}):
+    history.step_began(step)
+    {logs}
+    if step == 4 and not os.path.exists("uploaded"):
+        history._files.flush(60)
+        shutil.copytree("trackers", "uploaded")
+"""
+
+
+def lose_the_newest_record(folder):
+    shutil.copytree(folder / "uploaded", folder / "trackers", dirs_exist_ok=True)
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("step", ["None", "step"])
+def test_wandb_has_each_row_once_whether_the_record_or_the_server_is_behind(tmp_path, step):
+    opens = 'run = wandb.init(project="p", entity="e")'
+    script = partial(TRAVELLING.format, opens=opens, logs=f"run.log(dict(value=step), {step})")
+    with WandbServer() as server:
+        attempt(tmp_path, server, script(first=0, last=8) + "run.finish()")
+        lose_the_newest_record(tmp_path)
+        attempt(tmp_path, server, script(first=3, last=12) + "run.finish()")
+        assert values(server) == [list(range(12))]
+        (rows,) = server.rows.values()
+        del rows[9:]  # they were still in the lost machine's buffer
+        attempt(tmp_path, server, script(first=6, last=14) + "run.finish()")
+        assert values(server) == [list(range(14))]
+        lose_the_newest_record(tmp_path)  # and a snapshot is newer than the record
+        attempt(tmp_path, server, script(first=14, last=16) + "run.finish()")
+    assert values(server) == [list(range(16))]
+
+
+@pytest.mark.end_to_end
+def test_mlflow_has_each_value_once_although_the_record_is_behind(tmp_path):
+    logs = 'mlflow.log_metric("a", os.getpid(), step); mlflow.log_metrics({"b": step}, step // 5)'
+    script = partial(TRAVELLING.format, opens='mlflow.start_run(experiment_id="0")', logs=logs)
+    with MlflowServer() as server:
+        attempt(tmp_path, server, script(first=0, last=8))
+        lose_the_newest_record(tmp_path)
+        attempt(tmp_path, server, script(first=3, last=12))
+    assert server.steps("a") == [list(range(12))]
+    assert server.steps("b") == [[step // 5 for step in range(12)]]

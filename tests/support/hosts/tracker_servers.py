@@ -143,4 +143,8 @@ class MlflowServer(_Server):
         run = self.runs[body["run_id"]]
         run["metrics"] += body["metrics"]
         run["info"]["status"] = body.get("status", run["info"]["status"])
-        return {"run": {"info": run["info"]}, "run_info": run["info"]}
+        if kind == "get-history":
+            return {"metrics": [m for m in run["metrics"] if m["key"] == body["metric_key"]]}
+        latest = {m["key"]: m for m in sorted(run["metrics"], key=lambda m: m["step"])}
+        data = {"metrics": list(latest.values())}
+        return {"run": {"info": run["info"], "data": data}, "run_info": run["info"]}
