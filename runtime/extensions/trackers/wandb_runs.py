@@ -91,6 +91,7 @@ def _next_row(reference: weakref.ref[Any]) -> int:
     with suppress(Exception):  # W&B's own errors, as for a run that several processes share
         run = reference()
         if run is not None and not (run.offline or run.disabled):
+            run.log({}, commit=False)  # until the first call, a resumed run is at step 0 too
             return int(run.step)
     return -1
 

@@ -1,5 +1,6 @@
 """A run continues with its records on machines that have none of its files."""
 
+import json
 import re
 import shutil
 from contextlib import ExitStack
@@ -139,10 +140,10 @@ def test_private_hosts_keep_one_tracker_run_and_learn_of_their_jobs_end(tmp_path
 
         (tmp_path / "slow").touch()
         first, lost, spare = new_hosts("first", range(3), "--spares=1")
-        wait_for(lambda: list(spare.run_dir.glob("trackers/*/*.logged")), 200)
+        wait_for(lambda: list(spare.run_dir.glob("trackers/*/*.logged")))
         wait_for(lambda: len(server.steps("value")[0]) > 6)
         lost.popen.kill()
-        wait_for((tmp_path / "first2/logs").exists, 200)
+        wait_for((tmp_path / "first2/logs").exists)
         first.popen.terminate()
         assert [first.wait(), spare.wait()] == [75, 75]
         (tmp_path / "slow").unlink()
@@ -150,7 +151,8 @@ def test_private_hosts_keep_one_tracker_run_and_learn_of_their_jobs_end(tmp_path
         assert [host.wait(200) for host in second] == [0, 0]
         assert server.steps("value") == [list(range(200))]
         assert read_trainers(second[1].run_dir / "checkpoints")
-        assert '"failures":0' not in (second[1].run_dir / "state/failure_history.json").read_text()
+        history = json.loads((second[1].run_dir / "state/failure_history.json").read_text())
+        assert history["node_losses"]["count"] == 1
         (late,) = new_hosts("late", [1])
         assert late.wait() == 0
         assert "this job has finished this run" in late.shown

@@ -31,7 +31,8 @@ class Job:
 
     def _sent(self, node, message):
         self.messages.append((node, message))
-        assert len(data := wire.encode(message)) < CONTROL_BYTES_MAX
+        data = wire.encode(message)
+        assert len(data) < CONTROL_BYTES_MAX
         return wire.decode(data)
 
     def _offer(self, node, offer):
