@@ -25,16 +25,16 @@ _HISTORY_S = 30.0
 class WandbRows:
     """Numbers one run's rows as W&B does.
 
-    ``next_row`` asks W&B's service, which begins after the server's last row; -1 if it can't tell.
+    ``first_row`` follows the server's last one, and ``next_row`` asks W&B's service; -1: unknown.
     """
 
-    def __init__(self, next_row: Callable[[], int]) -> None:
+    def __init__(self, first_row: int, next_row: Callable[[], int]) -> None:
         self._next_row = next_row
-        self._on_server = next_row()
+        self._on_server = first_row
         self._row = self._on_server
         self._repeated_row: int | None = None  # while the script repeats rows that the server has
         self._is_compared = False
-        self._calls = 0
+        self._calls = 0  # that were passed on
         self._is_regular = self._row >= 0  # all rows come from the training thread's calls
 
     def compare(self, log: LoggedValues, restored_place: int) -> None:
@@ -59,7 +59,6 @@ class WandbRows:
 
     def is_on_server(self, record: Logged | None, place: int, step: Any, commit: Any) -> bool:
         """Count a call of ``log``.  It has no ``record`` if it is not in step with training."""
-        self._calls += 1
         # Rows may also come from child processes.  Asking takes time, so it gets ever rarer.
         is_checked = self._is_regular and self._calls.bit_count() == 1
         if record is None or (is_checked and self._next_row() != self._row):
@@ -76,6 +75,7 @@ class WandbRows:
             row = max(row, self._row)
             self._repeated_row = None
             self._row = row + commits
+            self._calls += 1
         if self._is_compared:
             if not record.rows or record.rows[-1][0] < place:
                 record.rows = [*record.rows[1 - _PLACES_MAX :], (place, row)]

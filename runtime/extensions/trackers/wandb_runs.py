@@ -50,7 +50,7 @@ def wrap(history: History, wandb: ModuleType) -> None:
             run = original(*args, **kwargs)
         history.remember(name, str(run.id))
         if history.travels:
-            rows[run.id] = WandbRows(partial(_next_row, weakref.ref(run)))
+            rows[run.id] = WandbRows(_first_row(run), partial(_next_row, weakref.ref(run)))
         history.on_accept.append(partial(_remember_config, history, weakref.ref(run)))
         if earlier == run.id:
             history.on_leave.append(partial(_put_back, run, history.recall(f"config {earlier}")))
@@ -87,11 +87,21 @@ def _wrap_log(history: History, wandb: ModuleType, rows: Mapping[str, WandbRows]
         pending.logged()
 
 
+def _first_row(run: Any) -> int:
+    """The summary tells where a resumed run continues: ``run.step`` is 0 until the first call."""
+    with suppress(Exception):  # W&B's own errors, for a request that the script did not make
+        if run.offline or run.disabled:
+            return -1
+        if (last := run.summary.get("_step")) is not None:
+            return int(last) + 1
+        if run.summary.get("_timestamp") is None:
+            return 0
+    return -1
+
+
 def _next_row(reference: weakref.ref[Any]) -> int:
-    with suppress(Exception):  # W&B's own errors, as for a run that several processes share
-        run = reference()
-        if run is not None and not (run.offline or run.disabled):
-            run.log({}, commit=False)  # until the first call, a resumed run is at step 0 too
+    with suppress(Exception):  # as for a run that several processes share
+        if (run := reference()) is not None:
             return int(run.step)
     return -1
 

@@ -101,7 +101,7 @@ class WandbServer(_Server):
             run |= {
                 "config": json.dumps(self.runs.get(name)),
                 "wandbConfig": '{"t": 1}',
-                "summaryMetrics": "{}",
+                "summaryMetrics": json.dumps(rows[-1] if rows else {}),
                 "historyTail": json.dumps([json.dumps(row) for row in rows[-1:]]),
                 "historyLineCount": len(rows),
                 "eventsTail": "[]",
