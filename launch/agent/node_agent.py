@@ -120,9 +120,6 @@ class Agent:
             job, self._machine, self._driver.pump, self._ranks.monitor.is_still_cut
         )
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
-        checkpoints = Path(job.config.checkpoint.dir)
-        self._records = NodeRecords(Path(job.run_dir), checkpoints, self._coordinator)
-        self._coordinator.on_records = self._records.receive
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots
         self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
@@ -150,6 +147,9 @@ class Agent:
             self._snapshots.manager.start()
         self._ranks.fork_server.start()
         self._follow_hardware()
+        checkpoints = Path(self._job.config.checkpoint.dir)
+        records = NodeRecords(Path(self._job.run_dir), checkpoints, self._coordinator)
+        self._coordinator.on_records = records.receive
         tasks = [
             self._loop.create_task(coroutine)
             for coroutine in (self._coordinator.run(), self._tick(), self._ranks.detect_hangs())
@@ -157,7 +157,7 @@ class Agent:
         fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
         tasks.append(self._loop.create_task(fetching))
         tasks.append(self._loop.create_task(self._sources.run()))
-        tasks.append(self._loop.create_task(self._records.run()))
+        tasks.append(self._loop.create_task(records.run()))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(
@@ -165,7 +165,7 @@ class Agent:
         )
         try:
             code = await self._over
-            await self._records.finish()
+            await records.finish()
             return code
         finally:
             for task in tasks:

@@ -56,11 +56,12 @@ def resumed_at(records: Mapping[str, FileCopy], newest: VersionKey | None) -> di
     """The records without the ends that came after the ``newest`` checkpoint that is left."""
     published = (_decoded(records.get(RECOVERY), _Recovery) or _Recovery()).published
     is_behind = published is not None and (newest is None or newest < published)
-    kept = {name: one for name, one in records.items() if not (is_behind and _is_finish(one))}
     step = newest[1] if newest else 0
     trainers = _decoded(records.get(TRAINERS), list[Record]) or []
     lost = [one for one in trainers if one.last_step > step or (one.last_step < 0 and is_behind)]
     lost = [one for one in lost if one.returned or one.last_step >= 0]
+    is_behind = is_behind or bool(lost)
+    kept = {name: one for name, one in records.items() if not (is_behind and _is_finish(one))}
     if not lost:
         return kept
     reopened = [_reopened(one) if one in lost else one for one in trainers]
