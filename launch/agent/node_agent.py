@@ -29,6 +29,7 @@ from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.agent.hardware import HardwareMonitor, open_sources
 from ftrain.launch.agent.health import HealthCheck
 from ftrain.launch.agent.idle_spare import fetch_while_idle
+from ftrain.launch.agent.node_records import NodeRecords
 from ftrain.launch.agent.rank_runner import RankRunner
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.rescue import Rescue
@@ -146,6 +147,9 @@ class Agent:
             self._snapshots.manager.start()
         self._ranks.fork_server.start()
         self._follow_hardware()
+        checkpoints = Path(self._job.config.checkpoint.dir)
+        records = NodeRecords(Path(self._job.run_dir), checkpoints, self._coordinator)
+        self._coordinator.on_records = records.receive
         tasks = [
             self._loop.create_task(coroutine)
             for coroutine in (self._coordinator.run(), self._tick(), self._ranks.detect_hangs())
@@ -153,13 +157,16 @@ class Agent:
         fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
         tasks.append(self._loop.create_task(fetching))
         tasks.append(self._loop.create_task(self._sources.run()))
+        tasks.append(self._loop.create_task(records.run()))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(
             END_SIGNAL, lambda: tasks.append(self._loop.create_task(self._give_up()))
         )
         try:
-            return await self._over
+            code = await self._over
+            await records.finish()
+            return code
         finally:
             for task in tasks:
                 task.cancel()

@@ -30,6 +30,7 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import copy_last
 from ftrain.launch.common.slurm import Allocation
 from ftrain.launch.supervisor.remote_prefix import upload_and_release
+from ftrain.launch.supervisor.remote_records import UploadedFile
 from ftrain.launch.supervisor.transfer_help import assist_last_upload
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED, EXIT_STOPPED
 
@@ -88,6 +89,7 @@ class SchedulerJob:
         # A job may launch several scripts in turn, or one with different arguments.
         key = ascii((self._id or f"slurm {self._slurm.job_id}", tuple(argv), script_digest))
         self._path = folder / f"{hashlib.sha256(key.encode()).hexdigest()[:16]}.ended"
+        self._uploaded = UploadedFile(config.checkpoint, run_dir, self._path)
 
     def exit_code(self, code: int, *, repeats: bool) -> int:
         """What a host exits with when its job ends with ``code``."""
@@ -161,4 +163,6 @@ class SchedulerJob:
     def _read(self) -> RecordedEnd | None:
         with suppress(OSError, *BAD_INPUT):
             return msgspec.json.decode(self._path.read_bytes(), type=RecordedEnd)
+        with suppress(*BAD_INPUT):
+            return msgspec.json.decode(self._uploaded.read(), type=RecordedEnd)
         return None
