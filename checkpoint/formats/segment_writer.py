@@ -306,8 +306,8 @@ def stream_parts(
     collectives: int = -1,
     rows: list[PartRow] | None = None,
 ) -> tuple[str, int]:
-    """Like :func:`write_parts`, but compressed and to ``write``.  ``rows`` go into the footer."""
-    stream = SegmentStream(write, identity, plan, collectives, compress=True)
+    """Like :func:`write_parts`, but to ``write``.  ``rows`` go into the footer."""
+    stream = SegmentStream(write, identity, plan, collectives)
     _add_parts(stream, plan, parts)
     return stream.finish(small, parts=rows)
 

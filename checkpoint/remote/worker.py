@@ -19,7 +19,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ftrain.checkpoint.formats.manifest import FileRecord, stated_version
+from ftrain.checkpoint.formats.manifest import DIRECT_KEY, FileRecord, stated_version
 from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.fetch import fetch, fetch_fences, fetch_files
@@ -246,6 +246,7 @@ def _described(version: RemoteVersion) -> StoreVersion:
         manifest.world_size,
         version.nbytes,
         manifest.written_s,
+        DIRECT_KEY in manifest.extra,
     )
 
 

@@ -11,7 +11,6 @@ import msgspec
 from ftrain.checkpoint.storage.directory import explained, make_folders, replace_file
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.configs.schema import CheckpointConfig
 
 BUCKET_FILE = "bucket.json"
 
@@ -22,6 +21,15 @@ class InBucket:
 
     place: str  # without secrets
     step: int = -1  # of the newest checkpoint that this host knows of; -1: none
+
+    def require_empty(self) -> None:
+        """For a launch that does not find the run in a bucket: refuse to start over or go back."""
+        if self.step >= 0:
+            raise RunDirectoryError(
+                f"this run's checkpoints, up to step {self.step}, are only in {self.place}, and "
+                "this launch does not find them: check checkpoint.remote, or start another run "
+                "with a new --run-dir"
+            )
 
 
 def read_in_bucket(directory: Path) -> InBucket | None:
@@ -39,13 +47,3 @@ def write_in_bucket(directory: Path, content: InBucket | None) -> None:
         else:
             make_folders(directory)
             replace_file(directory / BUCKET_FILE, msgspec.json.encode(content))
-
-
-def require_bucket(directory: Path, config: CheckpointConfig) -> None:
-    """Refuse a launch that would start over, or go back, because it does not name the bucket."""
-    found = read_in_bucket(directory)
-    if found is not None and found.step >= 0 and not config.remote:
-        raise RunDirectoryError(
-            f"this run's checkpoints, up to step {found.step}, are only in {found.place}: give "
-            "that as checkpoint.remote, or start another run with a new --run-dir"
-        )

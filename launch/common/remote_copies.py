@@ -336,6 +336,26 @@ async def fetch_newest(
         await client.close()
 
 
+async def list_uploads(
+    config: CheckpointConfig, durable: DurableStore, say: Say, owner: str
+) -> StoreVersions:
+    """What the store holds, once it has the marks of ``durable``; raises ``FtrainError``."""
+    client = store_client(config, say, low_priority=False, owner=owner)
+    try:
+        return await _ask(client, StoreAskVersions(str(durable.directory)), StoreVersions)
+    finally:
+        await client.close()
+
+
+async def fetch_generations(config: CheckpointConfig, durable: DurableStore, say: Say) -> None:
+    """Download the generations' records, but no checkpoint; raises ``FtrainError``."""
+    client = store_client(config, say, low_priority=False)
+    try:
+        await _ask(client, StoreFetchFences(str(durable.directory)), StoreDone)
+    finally:
+        await client.close()
+
+
 async def _fetch_newer(
     client: StoreClient,
     durable: DurableStore,
@@ -456,7 +476,8 @@ async def copy_last(
 async def until_stopped(work: Coroutine[Any, Any, object], timeout_s: float) -> None:
     """Run ``work``; raises TimeoutError, or CancelledError at Ctrl-C.
 
-    The other stop signals are ignored: a scheduler repeats them, and kills the job when it must.
+    The other stop signals are ignored until the event loop closes: a scheduler repeats them, and
+    kills the job when it must.
     """
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
@@ -467,8 +488,7 @@ async def until_stopped(work: Coroutine[Any, Any, object], timeout_s: float) -> 
         async with asyncio.timeout(timeout_s):
             await task
     finally:
-        for number in _STOP_SIGNALS:
-            loop.remove_signal_handler(number)
+        loop.remove_signal_handler(signal.SIGINT)
 
 
 def _ignore() -> None:

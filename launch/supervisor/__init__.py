@@ -33,6 +33,7 @@ Several hosts:
 - ``rendezvous.py``: finds this host's node rank and the run id.
 - ``etcd_rendezvous.py``: does the same with ``store=etcd``.
 - ``secret_file.py``: shares the job secret through the run directory.
+- ``first_download.py``: downloads the newest checkpoint, or chooses direct uploads.
 - ``remote_prefix.py``: owns ``checkpoint.remote`` during the download and the last upload.
 - ``remote_records.py``: downloads the run's records before the job, and uploads them after it.
 - ``transfer_help.py``: does this host's part of a download or upload that another host leads.

@@ -90,7 +90,8 @@ class ProcessSupervisor:
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
-            for number in (signal.SIGCHLD, *_STOP_SIGNALS):
+            # The other handlers stay, so that a repeated SIGTERM can't prevent the last upload.
+            for number in (signal.SIGCHLD, signal.SIGINT):
                 self._loop.remove_signal_handler(number)
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:

@@ -60,13 +60,14 @@ from ftrain.configs.schema import (
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.copied_runs import check_launch, former_path
 from ftrain.launch.common.devices import virtual_device
+from ftrain.launch.common.direct_uploads import read_in_bucket, write_in_bucket
 from ftrain.launch.common.earlier_run import changed_arguments
 from ftrain.launch.common.events import ErrorEvent, write_event
 from ftrain.launch.common.fleet_job import fleet_run_id, read_fleet_job
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.leader_address import following_leaders
 from ftrain.launch.common.prefix_lease import job_token, new_holder, new_token
-from ftrain.launch.common.remote_copies import STALL_S, copy_last, fetch_newest
+from ftrain.launch.common.remote_copies import STALL_S, copy_last
 from ftrain.launch.common.run_directory import (
     RunDirectory,
     check_log_directory,
@@ -79,6 +80,7 @@ from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.cores import core_notes
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
+from ftrain.launch.supervisor.first_download import prepare_checkpoints
 from ftrain.launch.supervisor.fleet_network import network_warnings, require_tls, shared_port
 from ftrain.launch.supervisor.found_job import (
     check_job,
@@ -308,7 +310,12 @@ def _open_checkpoints(config: FtrainConfig, directory: RunDirectory, secret: str
     if config.checkpoint.enabled:
         check_versions_directory(folder)
         directory.hold_versions(folder)
-    return asyncio.run(_fetch(config, directory, secret)) if config.checkpoint.remote else ""
+    if config.checkpoint.remote:
+        return asyncio.run(_fetch(config, directory, secret))
+    if config.checkpoint.enabled and (in_bucket := read_in_bucket(folder)):
+        in_bucket.require_empty()
+        write_in_bucket(folder, None)
+    return ""
 
 
 def _handoff_notes(config: FtrainConfig, *, first: bool) -> Iterator[str]:
@@ -533,6 +540,8 @@ async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:
     with suppress(OSError):  # the upload reports it
         if not claim.exists():  # what is there now is another job's to upload
             return
+    if read_in_bucket(claim.directory):  # the job has uploaded its last checkpoint itself
+        return
     what = f"the upload of the last checkpoint to {place_name(config.remote)}"
     wait, run_dir = (
         Wait("upload", what, config.remote_end_s, "checkpoint.remote_end_s"),
@@ -576,8 +585,8 @@ async def _fetch(config: FtrainConfig, directory: RunDirectory, secret: str) -> 
         async def download() -> None:
             withdrawn = await download_records(config.checkpoint, directory.path, local, say)
             hosts = _hosts(config.launch)
-            run_id = await fetch_newest(
-                config.checkpoint, local, say, hosts, owner=holder.token, withdrawn=withdrawn
+            run_id = await prepare_checkpoints(
+                config, local, say, hosts, owner=holder.token, withdrawn=withdrawn
             )
             if run_id and not config.launch.run_id:
                 directory.adopt(run_id)

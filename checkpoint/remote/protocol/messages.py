@@ -216,6 +216,7 @@ class StoreVersion:
     world_size: int
     nbytes: int
     written_s: float  # Unix time
+    direct: bool = False  # it was uploaded from memory, and is on no disk
 
 
 @dataclass(frozen=True, slots=True)

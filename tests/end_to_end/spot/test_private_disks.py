@@ -72,7 +72,7 @@ def test_a_run_outlives_one_host_and_then_all_hosts(spot, tracker, ec2):
     assert spot.store.find().step == saved < unfinished
 
     doomed, calm = ec2
-    spot.job("--nnodes=1:2", "spot=ec2")
+    spot.job("--nnodes=1:2", "spot=ec2", same_endpoint=True)
     first = spot.host(0, f"spot.endpoint={calm.url}")
     second = spot.host(1, f"spot.endpoint={doomed.url}")
     generation = spot.generation_of(first, nodes=2)
@@ -101,7 +101,7 @@ def test_a_job_of_fixed_size_ends_with_plain_weights_and_one_tracker_run(spot, t
     assert spot.require_plain_weights() > reached
     spot.lose(*hosts)
 
-    spot.job("--nnodes=3", "spot=other")
+    spot.job("--nnodes=3", "spot=other", "launch.rejoin_timeout_s=10")
     hosts = [spot.host(node) for node in range(3)]
     protected = train_with_parity(spot, hosts[0])
     generation = spot.formation(hosts[0])["epoch"]
@@ -203,8 +203,7 @@ def test_one_preemptible_host_uploads_early_and_recovers_during_an_outage(spot):
     reached = spot.train(host, after=node.epoch)
     assert spot.formation(host)["restore"]["level"] == "memory"
     spot.is_down = False
-    while host.popen.poll() is None:  # as a scheduler that repeats its signal
-        host.popen.terminate()
-        host.gone_after(0.05)
+    # A scheduler may repeat its signal.
+    wait_for(lambda: host.popen.terminate() or host.events("end"))
     assert host.wait() == 75
     assert spot.require_plain_weights() > reached

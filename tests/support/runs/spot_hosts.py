@@ -63,9 +63,9 @@ class SpotHosts(ExitStack):
             self._released.set()
             self.callback(saving.join)
 
-    def job(self, *options):
-        """The next hosts belong to a new job with these options."""
-        endpoint = f"--rdzv-endpoint=127.0.0.1:{free_port()}"
+    def job(self, *options, same_endpoint=False):
+        """The next hosts belong to a new job. At another endpoint, it waits for the lease."""
+        endpoint = self._options[0] if same_endpoint else f"--rdzv-endpoint=127.0.0.1:{free_port()}"
         self._options = [endpoint, f"checkpoint.remote={self.uri}", *options]
 
     def host(self, node, *options, **harness):
