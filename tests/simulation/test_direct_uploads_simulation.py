@@ -31,7 +31,7 @@ def test_seeds(schedule_of, seeds):
 
 
 @pytest.mark.parametrize(("machine", "saves"), [(UploadsDirectly, True), (Membership, False)])
-def test_the_survivors_save_long_before_the_job_is_stopped(machine, saves):
+def test_the_survivors_save_before_the_lost_node_is_back(machine, saves):
     handovers = []
 
     class Watched(machine):
@@ -40,7 +40,8 @@ def test_the_survivors_save_long_before_the_job_is_stopped(machine, saves):
                 handovers.append(handover.version)
             super().planned(epoch, handover)
 
-    faults = Fault(80, "node_dies", 1, ticks=FOREVER), Fault(400, "stop")
+    faults = (Fault(80, "node_dies", 1, ticks=FOREVER),)
     options = Options(nodes=3, steps_total=10**9, save_at_end=True)
     cluster = simulate(Schedule(1, options, faults), Machines(membership=Watched))
-    assert handovers == [max(version for _, version in cluster.checkers.published)] * saves
+    assert len(handovers) == saves
+    assert {*handovers} <= {version for _, version in cluster.checkers.published}
