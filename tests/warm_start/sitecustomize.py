@@ -1,6 +1,7 @@
 """Replaces a new interpreter with one that has done its imports already. See README.md.
 
-It also counts launches, because it runs in each Python process that a test starts.
+It runs in each Python process that a test starts, so it also counts launches and installs
+metadata_guard.py.
 """
 
 import os
@@ -80,6 +81,9 @@ def _start():
         import warm_interpreter
 
         warm_interpreter.become(options, layers, command)
+    import metadata_guard
+
+    metadata_guard.install()  # a stored interpreter has done so when it was built
     if "LOCAL_RANK" in os.environ:  # a rank that starts normally
         import atexit
 

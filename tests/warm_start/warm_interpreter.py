@@ -76,7 +76,13 @@ def _image(options, variables, layers):
 
 def _sources():
     found = 0
-    for name in ("switch.c", "process_image.py", "warm_interpreter.py", "gloo_threads.py"):
+    for name in (
+        "switch.c",
+        "process_image.py",
+        "warm_interpreter.py",
+        "gloo_threads.py",
+        "metadata_guard.py",
+    ):
         with open(os.path.join(HERE, name), "rb") as file:
             found = zlib.crc32(file.read(), found)
     return found

@@ -19,6 +19,7 @@ from typing import Any
 
 from launch_checks import Expected, check_launch
 from launch_checks import rows as rows
+from metadata_tripwire import polls_real_service
 from tier_costs import COUNTER, count_launch
 
 MARK = "LAUNCH_UNDER_TEST"  # inherited by every process of a launch
@@ -87,6 +88,7 @@ class Launch:
         self._log = folder / f"launch-{value}.err"
         command = [*prefix, *FTRAIN, "launch", *(["--run-dir", run_dir] if run_dir else [])]
         command += [*with_settings(tokens, settings), *([script] if script else []), *arguments]
+        assert not polls_real_service(command), "take spot.endpoint from metadata_server.py"
         count_launch()  # here, because the test may hide sitecustomize.py, or kill it too early
         with self._log.open("wb") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": subprocess.STDOUT}
