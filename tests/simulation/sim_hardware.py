@@ -9,6 +9,7 @@ from sim_checkers import demand
 from sim_memory import restorable
 from sim_schedule import Fault
 
+from ftrain.recovery.protocol.membership.drain import NOTICE_SIGNAL
 from ftrain.recovery.protocol.membership.effects import Form
 from ftrain.recovery.protocol.membership.records import MembershipHard
 
@@ -101,6 +102,7 @@ class Hardware:
         """The nodes that are there and may have ranks; all of the formation's must be."""
         drains = self._cluster.options.drain_ticks >= 0
         staying = {r.node for r in form.reports if not (drains and r.signals)}
+        staying -= {r.node for r in form.reports if NOTICE_SIGNAL in r.signals}
         eligible = staying - self._quarantined.keys()
         demand(form.members <= eligible, f"nodes {set(form.members - eligible)} must not get ranks")
         return eligible

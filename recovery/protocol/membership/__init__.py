@@ -28,7 +28,7 @@ What the rules know about the nodes:
 - ``job_nodes.py``: members, spares and progress, from the following three.
 - ``roster.py``: the newest reports, leases and failures.
 - ``quarantine.py``: which nodes may be given ranks.
-- ``drain.py``: which nodes were asked to leave.
+- ``drain.py``: which nodes were asked to leave, and the deadlines of their notices.
 - ``node_ranks.py``: assigns node ranks.
 - ``blame.py``: whether failures point at a node or at the script.
 - ``cuts.py``: links that keep a generation from starting.

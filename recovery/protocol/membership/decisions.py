@@ -97,6 +97,7 @@ class AskStop:
     """Stop the job as a signal would: the ranks pause, and their state is saved."""
 
     cause: str
+    noticed: bool = False  # a cloud's notice sets the deadline, and not the grace period
 
 
 @dataclass(frozen=True, slots=True)

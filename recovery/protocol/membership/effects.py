@@ -201,6 +201,7 @@ class Incident:
     progress_known: bool = True  # False: no Session loop, so `steps_recomputed` means nothing
     samples_lost: int = 0  # in skipped batches
     timed_out: bool = False  # it was planned, but no step ended in time to be saved
+    timed_out_on_notice: bool = False
 
     @property
     def restore(self) -> RestorePlan:

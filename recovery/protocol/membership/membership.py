@@ -53,7 +53,7 @@ from ftrain.recovery.protocol.membership.decisions import (
     Stay,
 )
 from ftrain.recovery.protocol.membership.director import Director
-from ftrain.recovery.protocol.membership.drain import Drains
+from ftrain.recovery.protocol.membership.drain import Drains, Preemption
 from ftrain.recovery.protocol.membership.effects import EndJob, Handover, Obstacle
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
@@ -113,6 +113,7 @@ class Membership:
     ``near_limit``.
     ``now_ticks`` is the time of this process's start, on a clock that they all share.
     With ``drain_ticks`` >= 0, SIGTERM at a node asks for its replacement after that delay.
+    A cloud's notice always does, but stops a job whose ranks are not ``movable``.
 
     It sends a :class:`Directive` to node numbers, and its effects are in ``effects.py``.
     """
@@ -146,6 +147,7 @@ class Membership:
         sizing: SizePolicy | None = None,
         outages: OutagePolicy | None = None,
         stalls: StallPolicy | None = None,
+        movable: bool = True,
     ) -> None:
         state = MembershipHard.of_launch(hard, launch)
         if state is not hard:
@@ -155,7 +157,8 @@ class Membership:
         policy = quarantine or QuarantinePolicy()
         roster = Roster(nodes + spares, lease_ticks)
         quarantined = Quarantine(policy, state.quarantine, now_ticks, self._journal.announce)
-        self._nodes = JobNodes(self._journal, roster, quarantined, Drains(drain_ticks >= 0), nodes)
+        drains = Drains(drain_ticks >= 0, movable=movable)
+        self._nodes = JobNodes(self._journal, roster, quarantined, drains, nodes)
         self._commit = CheckpointCommit(flush_ticks, flush_margin, self._journal.emit)
         self._commit.full_copies = full_copies
         self._final = saving.FinalSave(self._nodes.committed, enabled=save_at_end)
@@ -279,6 +282,10 @@ class Membership:
         """Why a node does not count as present, such as "was lost: …"; "" if it is present."""
         return self._nodes.roster.absence(node)
 
+    def notice_left_s(self) -> float | None:
+        """The time that a cloud's notice leaves the stop under way; None if none limits it."""
+        return self._stops.notice_left_s()
+
     def member_reports(self) -> tuple[NodeReport, ...]:
         """Newest report of each member that was heard of, in rank order."""
         return self._nodes.member_reports()
@@ -318,6 +325,7 @@ class Membership:
             self._stops.watch_exits(self._phase, parking=self._in_place.parking is not None)
             self._apply(*self._placement.tick())
         self._apply(self._drains.tick(self._phase))
+        self._stops.follow_notices(self._phase)
         self._apply(self._links.tick(self._phase))
         self._apply(*self._stalls.tick(self._phase))
         self._overdue.tick(self._phase, stalled=self._stalls.stalled)
@@ -340,6 +348,10 @@ class Membership:
                 self._nodes.roster.probed(message)
             elif isinstance(message, StopRequest):
                 self._apply(AskStop(message.cause))
+            elif isinstance(message, Preemption):
+                self._nodes.drains.hear(message, self._clock.tick_s)
+                if message.stops_job:
+                    self._apply(AskStop(f"{message.cause} at node {message.node}", noticed=True))
         self._advance()
 
     def _hear(self, report: NodeReport) -> None:
@@ -643,8 +655,8 @@ class Membership:
                 case HandoverFailed(version, why):
                     self._apply(self._handovers.failed(version, why))
                     self._apply(self._resizing.handover_failed(version, why))
-                case AskStop(cause):
-                    self._apply(self._stops.ask(self._phase, cause))
+                case AskStop(cause, noticed):
+                    self._apply(self._stops.ask(self._phase, cause, noticed=noticed))
                 case GiveUp():
                     self._apply(self._stops.give_up(decision))
                 case End(exit_code, reason):

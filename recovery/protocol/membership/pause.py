@@ -14,6 +14,8 @@ from dataclasses import dataclass
 
 from ftrain.comms.protocol.messages import NodeReport, NodeState, VersionId
 
+GRACE_KEY = "launch.stop_grace_s"
+NOTICE_KEY = "the cloud's notice"
 _SWAP_STEPS = 3  # the current step, one that a rank has just begun, and a margin for slow ones
 
 
@@ -27,6 +29,19 @@ class PauseClock:
     stop_ticks: int = 0  # since the stop signal
     paused_ticks: int = 0
     extra_ticks: int = 0  # that the scheduler allows beyond the grace period
+    noticed: bool = False  # the period is that of a cloud's notice
+
+    def restart(self, grace_ticks: int, waited_ticks: int, *, noticed: bool) -> None:
+        """Run another period, of which ``waited_ticks`` have passed."""
+        self.grace_ticks = grace_ticks
+        self.stop_ticks = waited_ticks
+        self.extra_ticks = 0
+        self.noticed = noticed
+
+    @property
+    def key(self) -> str:
+        """What sets the period, for messages."""
+        return NOTICE_KEY if self.noticed else GRACE_KEY
 
     @property
     def reserve_ticks(self) -> int:
@@ -81,9 +96,11 @@ def has_paused(report: NodeReport) -> bool:
     return report.saved_for_move or report.state in (NodeState.PARKED, NodeState.DONE)
 
 
-def timeout_text(steps: int) -> str:
+def timeout_text(steps: int, *, noticed: bool = False) -> str:
     """What the user is told about a pause that has timed out."""
     cost = f"{steps} step{'s' * (steps != 1)}"
+    if noticed:
+        return f"no step ended in time for {NOTICE_KEY}, which cost {cost}"
     return f"no step ended in time to be saved, which cost {cost}: raise launch.stop_grace_s"
 
 

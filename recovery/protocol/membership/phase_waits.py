@@ -15,6 +15,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.recovery.protocol.membership.cuts import Link
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit
+from ftrain.recovery.protocol.membership.pause import GRACE_KEY
 from ftrain.recovery.protocol.membership.roster import AT_REST, Roster, name_nodes
 
 STOP_TIMEOUT_KEY = "detection.stop_timeout_s"
@@ -77,12 +78,14 @@ def _transfers(reports: Iterable[NodeReport], kind: TransferKind) -> dict[int, T
     return {r.node: one for r in reports for one in r.transfers if one.kind == kind}
 
 
-def for_pause(busy: Collection[int], left_s: float | None, *, exits: bool = True) -> Wait:
+def for_pause(
+    busy: Collection[int], left_s: float | None, *, exits: bool = True, key: str = GRACE_KEY
+) -> Wait:
     """The nodes that were asked to pause.  After ``left_s``, the newest snapshot is used."""
     what = f"the ranks on {name_nodes(busy)} to finish their step and {'exit' if exits else 'save'}"
     if left_s is None or math.isinf(left_s):
         return Wait("pause", what)
-    return Wait("pause", what, left_s, "launch.stop_grace_s")
+    return Wait("pause", what, left_s, key)
 
 
 def for_save(

@@ -129,6 +129,7 @@ class MembershipHard:
     stop_step: int = -1  # the boundary that ranks of `epoch` end at
     leaving: tuple[tuple[int, str], ...] = ()  # the ranks pause to replace these nodes, and why
     timed_out_at: int = -1  # the boundary that they had reached when a pause gave up
+    timed_out_on_notice: bool = False  # a cloud's notice had set its deadline
     incident: OpenIncident | None = None
     ended: int = -1  # exit code, once the job is over
     end_reason: str = ""

@@ -296,7 +296,8 @@ def saved_end(hard: MembershipHard, step: int, *, before: bool) -> str:
 def timeout_cost(hard: MembershipHard, reached: int) -> str:
     """What to add to a job's last message if its pause has timed out and steps are lost."""
     lost = max(hard.timed_out_at, reached) - (hard.durable.step if hard.durable else 0)
-    return f"; {timeout_text(lost)}" if hard.timed_out_at >= 0 and lost > 0 else ""
+    text = timeout_text(lost, noticed=hard.timed_out_on_notice)
+    return f"; {text}" if hard.timed_out_at >= 0 and lost > 0 else ""
 
 
 def next_launch(durable: VersionId | None) -> str:

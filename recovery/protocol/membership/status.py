@@ -112,9 +112,10 @@ class Status:
 
     def _for_pause(self, tick_s: float) -> Wait:
         left_s = self._pauses.left_ticks() * tick_s
+        key = self._pauses.clock().key
         if not self._journal.hard.leaving:
-            return phase_waits.for_pause(self._not_done(), left_s)
-        return phase_waits.for_pause(self._pauses.without_snapshot(), left_s, exits=False)
+            return phase_waits.for_pause(self._not_done(), left_s, key=key)
+        return phase_waits.for_pause(self._pauses.without_snapshot(), left_s, exits=False, key=key)
 
     def _for_end(self, tick_s: float) -> Wait | None:
         """The last checkpoint, or the nodes whose script still runs while others' has ended."""

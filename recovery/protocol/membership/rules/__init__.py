@@ -16,7 +16,7 @@ calls it in the method of the phase that it concerns, or in ``tick`` if it has a
 - ``memory.py``: snapshots that have to give their memory back.
 - ``kept_ranks.py``: parked and warm ranks that can't be used after all.
 - ``placement.py``: which nodes the next generation gets, and how long it waits for them.
-- ``drains.py``: whether a node that got SIGTERM is replaced, or stops the job.
+- ``drains.py``: whether a node that got SIGTERM or a notice is replaced, or stops the job.
 - ``swaps.py``: how a planned replacement begins: with a pause, if the ranks train.
 - ``pauses.py``: the pause, in which a drain, swap, resize or stop waits for its snapshot.
 - ``resizing.py``: carries out the choices of an elastic job's ``SizePolicy``.

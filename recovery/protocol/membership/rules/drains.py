@@ -1,4 +1,4 @@
-"""Decides whether a member that got SIGTERM is replaced, or stops the job.
+"""Decides whether a member that got SIGTERM or a cloud's notice is replaced, or stops the job.
 
 A replacement goes through ``swaps.py``, and then waits for its snapshot in ``pauses.py``.  The node
 is dismissed once newer snapshots have superseded its own (``JobNodes.may_leave``).
@@ -7,13 +7,15 @@ is dismissed once newer snapshots have superseded its own (``JobNodes.may_leave`
 from __future__ import annotations
 
 from ftrain.recovery.protocol.membership.decisions import AskStop, Replace
-from ftrain.recovery.protocol.membership.drain import DRAIN_SIGNAL
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
 from ftrain.recovery.protocol.membership.pause import PauseClock
 from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.recovery.protocol.membership.rules.swaps import pauses_to_swap
 from ftrain.recovery.protocol.membership.transitions import Phase
+
+# Hosts that are preempted together hear of it within this time.
+_NOTICE_DELAY_S = 1.0
 
 
 class DrainRules:
@@ -28,7 +30,9 @@ class DrainRules:
         self._journal = journal
         self._nodes = nodes
         self._clock = clock
-        self._delay_ticks = delay_ticks
+        self._delay_ticks = (
+            delay_ticks if delay_ticks >= 0 else round(_NOTICE_DELAY_S / clock.tick_s)
+        )
 
     def tick(self, phase: Phase) -> Replace | AskStop | None:
         """Move the ranks of draining nodes elsewhere, or else stop the job."""
@@ -40,24 +44,44 @@ class DrainRules:
             return None
         can_shrink = self._can_shrink()
         needed = self._needed(phase, can_shrink=can_shrink)
-        if late := [n for n in drains.longer_than(self._clock.usable_ticks) if n in needed]:
-            return AskStop(f"{DRAIN_SIGNAL} at node {late[0]}, and no spare took over in time")
+        if late := [n for n in drains.longer_than(0) if n in needed and self._is_late(n)]:
+            return self._stop(late[0], ", and no spare took over in time")
         members = set(nodes.members)
         leaving = [node for node in drains.longer_than(self._delay_ticks) if node in members]
         if not leaving:
             return None
+        if not drains.movable:
+            return self._stop(leaving[0])
         if not (can_shrink or self._has_spares()):
             # A node that a new coordinator has not heard of yet may be a spare.
             if nodes.roster.unheard():
                 return None
-            return AskStop(f"{DRAIN_SIGNAL} at node {leaving[0]}")
+            return self._stop(leaving[0])
         trains = phase in (Phase.STARTING, Phase.RUNNING) or pauses_to_swap(phase, hard)
         if not trains or nodes.any_done():
             return None
-        why = f"was drained ({DRAIN_SIGNAL})"
-        # The spares get a quarter of the grace period for their set-up.
-        set_up_ticks = self._clock.grace_ticks // 4
-        return Replace(Trouble(nodes=tuple((node, why) for node in leaving)), set_up_ticks)
+        causes = tuple((node, f"was drained ({drains.cause(node)})") for node in leaving)
+        set_up_ticks = min(self._set_up_ticks(node) for node in leaving)
+        return Replace(Trouble(nodes=causes), set_up_ticks)
+
+    def _set_up_ticks(self, node: int) -> int:
+        """The spares get a quarter of the period for their set-up."""
+        clock = self._nodes.drains.clock(node, self._clock)
+        # Nobody can make a notice longer, so a long save must not leave the pause without time.
+        return min(clock.grace_ticks // 4, clock.usable_ticks // (2 if clock.noticed else 1))
+
+    def _is_late(self, node: int) -> bool:
+        """Whether only the time for a save is left."""
+        clock = self._nodes.drains.clock(node, self._clock)
+        # The estimate allows for two writes.  If not even one fits into the notice, a stop would
+        # only end a job that can recover from the node's loss.
+        if clock.noticed and clock.save_ticks > 2 * clock.grace_ticks:
+            return False
+        return clock.stop_ticks > clock.usable_ticks
+
+    def _stop(self, node: int, detail: str = "") -> AskStop:
+        drains = self._nodes.drains
+        return AskStop(f"{drains.cause(node)} at node {node}{detail}", drains.is_noticed(node))
 
     def _needed(self, phase: Phase, *, can_shrink: bool) -> set[int]:
         """The nodes that the job still depends on."""

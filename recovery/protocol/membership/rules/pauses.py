@@ -66,7 +66,9 @@ class Pauses:
             return self._end("the ranks have saved their step")
         timed_out = self.left_ticks() < 0
         if timed_out and not self._last_save.lacks_only_exits:
-            self._journal.update(timed_out_at=self._nodes.reached_step)
+            self._journal.update(
+                timed_out_at=self._nodes.reached_step, timed_out_on_notice=self.clock().noticed
+            )
             self._in_place.cancel("no step ended in time")
             return self._end("no step ended in time: saving the newest snapshot")
         if hard.stop_step < 0:
@@ -90,12 +92,24 @@ class Pauses:
         limited = bool(hard.leaving) or self._last_save.has_fallback
         if limited and hard.stop_cause:
             return self._clock.for_stop(reports, nodes.committed.newest)
-        if limited and (waited := nodes.drains.waited(nodes.members)):
-            to_spare = bool(nodes.spares()) and not hard.size.growing
-            return self._clock.for_drain(reports, waited, to_spare=to_spare)
+        if limited and nodes.drains.waited(nodes.members):
+            return self._for_drain(self.clock())
         if hard.leaving:
             return self._clock.for_swap(reports, nodes.committed.newest)
         return math.inf
+
+    def clock(self) -> PauseClock:
+        """The clock that limits the pause: a stop's, or that of the most urgent drain."""
+        if self._journal.hard.stop_cause:
+            return self._clock
+        drains = self._nodes.drains
+        leaving = sorted({*drains.longer_than(0)} & {*self._nodes.members})
+        clocks = (drains.clock(node, self._clock) for node in leaving)
+        return min(clocks, key=lambda one: one.usable_ticks - one.stop_ticks, default=self._clock)
+
+    def _for_drain(self, clock: PauseClock) -> int:
+        to_spare = bool(self._nodes.spares()) and not self._journal.hard.size.growing
+        return clock.for_drain(self._nodes.member_reports(), clock.stop_ticks, to_spare=to_spare)
 
     def _agree_on_step(self) -> Decision | None:
         """Once all ranks hold, choose a boundary that none of them has passed."""

@@ -20,7 +20,10 @@ _REPORT_S = 1.0
 
 
 class Stops:
-    """Records a stop request, and runs its grace period on ``clock``."""
+    """Records a stop request, and runs its grace period on ``clock``.
+
+    A cloud's notice has a period of its own.  The clock runs whichever period ends first.
+    """
 
     def __init__(
         self, journal: Journal, nodes: JobNodes, clock: PauseClock, final: FinalSave
@@ -29,18 +32,45 @@ class Stops:
         self._nodes = nodes
         self._clock = clock
         self._final = final
+        self._grace_ticks = clock.grace_ticks
+        self._has_grace_period = False  # something other than a notice has asked for the stop
 
-    def ask(self, phase: Phase, cause: str) -> End | None:
+    def ask(self, phase: Phase, cause: str, *, noticed: bool = False) -> End | None:
         """Record the first request, which the phases then act on.  A forced stop ends the job."""
         if phase is Phase.FINISHED:
             return None
         if cause.startswith("force"):
             return End(EXIT_FORCED, f"stopped by force: {cause}")
+        clock = self._clock
         if not self._journal.hard.stop_cause:
             self._journal.update(stop_cause=cause)
             # The grace period of a draining member has been running since its signal.
-            self._clock.stop_ticks = self._nodes.drains.waited(self._nodes.members)
+            drains = self._nodes.drains
+            signalled = {node for node in self._nodes.members if not drains.deadline(node)}
+            clock.stop_ticks = drains.waited(signalled)
+            self._has_grace_period = bool(clock.stop_ticks)
+        if not noticed:
+            self._has_grace_period = True
+            if clock.noticed and self._grace_ticks < clock.left_ticks:
+                clock.restart(self._grace_ticks, 0, noticed=False)
+        self.follow_notices(phase)
         return None
+
+    def follow_notices(self, phase: Phase) -> None:
+        """Keep a stop within the notices of the nodes whose state it saves."""
+        hard = self._journal.hard
+        if not hard.stop_cause:
+            return
+        nodes = self._nodes
+        clock = self._clock
+        first = nodes.drains.first_deadline({*nodes.members, *hard.seats, *nodes.donors(phase)})
+        is_limited = self._has_grace_period or clock.noticed
+        if first is not None and (not is_limited or first.left_ticks < clock.left_ticks):
+            clock.restart(first.period_ticks, first.waited_ticks, noticed=True)
+
+    def notice_left_s(self) -> float | None:
+        """The time until the deadline, if a notice limits the stop."""
+        return self._clock.left_ticks * self._clock.tick_s if self._clock.noticed else None
 
     def during_start(self, *, cut_off: bool) -> Enter | None:
         """Stop ranks that are starting, unless their first step is ending: then they can pause.
@@ -70,7 +100,8 @@ class Stops:
 
     def extend(self, left_s: float) -> None:
         """Allow the stop this much more time, even if its grace period ends before."""
-        self._clock.allow(round(left_s / self._clock.tick_s))
+        if not self._clock.noticed:
+            self._clock.allow(round(left_s / self._clock.tick_s))
 
     def tick(self, phase: Phase) -> End | None:
         """Run the grace period.  A job that has given up has one only after a stop request."""
@@ -79,8 +110,10 @@ class Stops:
         if not (ending and hard.stop_cause):
             return None
         self._clock.stop_ticks += 1
-        if self._clock.left_ticks < 0 and hard.giving_up:
-            why = "what memory holds could not be saved within launch.stop_grace_s"
+        # The other nodes may still complete the save after a short notice has run out.
+        is_over = self._clock.left_ticks < 0 and self._clock.stop_ticks > self._grace_ticks
+        if is_over and hard.giving_up:
+            why = f"what memory holds could not be saved within {self._clock.key}"
             return End(*self._final.end_unsaved(hard, why))
         return None
 
@@ -90,7 +123,7 @@ class Stops:
         if not self._journal.hard.ending:
             return timeout
         # The last save needs the rest of the grace period.
-        return min(timeout, (self._clock.kill_ticks, "launch.stop_grace_s"))
+        return min(timeout, (self._clock.kill_ticks, self._clock.key))
 
     def watch_exits(self, phase: Phase, *, parking: bool) -> None:
         """Once per tick: quarantine the nodes whose killed ranks don't exit in time."""
