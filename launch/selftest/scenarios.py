@@ -135,4 +135,5 @@ def launch_config(config: FtrainConfig, faults: Sequence[FaultConfig]) -> Ftrain
         detection=replace(config.detection, node_failures_max=0, stragglers="report"),
         faults=replace(default.faults, schedule=tuple(faults)),
         metrics=default.metrics,
+        spot=default.spot,
     )

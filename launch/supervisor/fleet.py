@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from textwrap import indent
 
+import msgspec
+
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.lock import hold
 from ftrain.checkpoint.storage.ownership import CHECK_EVERY_S, Ownership
@@ -42,6 +44,7 @@ from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FleetConfig, FtrainConfig
 from ftrain.launch.common.console import Console
+from ftrain.launch.common.events import SpotData
 from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, fleet_run_id
 from ftrain.launch.common.fleet_store import etcd_options
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
@@ -49,8 +52,10 @@ from ftrain.launch.common.notifications import Run, notification, post
 from ftrain.launch.common.script import Script
 from ftrain.launch.reporting.report import groups_text
 from ftrain.launch.reporting.status import fleet_unsaved_text, left_behind_text, read_status
+from ftrain.launch.supervisor.cloud_services import CloudNotice, cloud_service
 from ftrain.launch.supervisor.fleet_network import shared_port
 from ftrain.launch.supervisor.metrics import metrics_listener, start_exporter
+from ftrain.launch.supervisor.notice_watch import NOTICES_FILE, NoticeWatch, SharedNotices
 from ftrain.launch.supervisor.notifying import report_fleet_end
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service
@@ -112,6 +117,7 @@ def launch_fleet(request: LaunchRequest, config: FtrainConfig, script: Script) -
         etcd_options(job.store, job.run_id, job.store_password)  # says what is wrong with them
         _check_shared(config, given)
     job.leader_file.unlink(missing_ok=True)  # of an earlier launch
+    (directory / NOTICES_FILE).unlink(missing_ok=True)
     with (
         _coordinator_listener(fleet) as listener,
         shared_port(fleet) as open_port,
@@ -182,6 +188,7 @@ class FleetSupervisor:
         self._codes: dict[int, int] = {}  # exit codes of the groups that have ended
         self._ended_early: list[int] = []  # exit codes of groups that no stop had come to
         self._stopping = False
+        self._notice = ""  # the cloud's notice that stops this launch
 
     async def run(self, metrics: socket.socket | None = None) -> int:
         """Run the fleet until its last group has ended; returns the exit code."""
@@ -200,6 +207,12 @@ class FleetSupervisor:
             exporter = start_exporter(self._processes, metrics, jobs, self._job.directory)
             coordinating = self._processes.spawn(self._run_coordinator(coordinator, job_path))
             self._processes.spawn(self._watch_claim(coordinator))
+            if service := cloud_service(self._config.spot):
+                shared = SharedNotices(Path(self._job.directory), service)
+                watch = NoticeWatch(
+                    self._config, shared, self._tell, partial(self._preempt, shared)
+                )
+                self._processes.spawn(watch.run())
             for number in self._groups:
                 self._processes.spawn(self._run_group(number))
             error_code = await self._processes.exit_code
@@ -212,7 +225,8 @@ class FleetSupervisor:
             with suppress(FtrainError, OSError):
                 folders = [*map(self._directory, self._codes)]
                 unsaved = "" if lost else fleet_unsaved_text(self._run_dir, folders)
-            report_fleet_end(self._subject(), code, self._codes, unsaved)
+            details = "; ".join(filter(None, (self._notice, unsaved)))
+            report_fleet_end(self._subject(), code, self._codes, details)
             await exporter.serve_exit_code(code)
             if unsaved:
                 self._console.line(f"ftrain: {unsaved}", "lapse")
@@ -388,6 +402,19 @@ class FleetSupervisor:
             how = f"its coordinator ended ({describe_returncode(child.popen.returncode)})"
             when = " after the fault's down_s" if self._held() else ""
             self._console.line(f"ftrain: fleet: {how}: it is started again{when}", "warning")
+
+    def _tell(self, text: str, data: SpotData) -> None:
+        """The groups report the notices, but can't know that there is no service."""
+        if data.status == "unheard":
+            self._console.line(f"ftrain: {text}", "warning")
+            post(notification(self._subject(), "spot", text, **msgspec.to_builtins(data)))
+
+    def _preempt(self, shared: SharedNotices, notice: CloudNotice) -> None:
+        """The groups act on a notice themselves, unless the disk has kept it from them."""
+        self._notice = self._notice or notice.cause
+        self._stopping = True
+        if not shared.is_written:
+            self._signal_groups(signal.SIGTERM)
 
     def _signal_groups(self, number: signal.Signals) -> None:
         for service in self._groups.values():

@@ -6,6 +6,8 @@ stop signals.  A host that joins another host's coordinator starts nothing until
 saves and exits if that coordinator stays unreachable.  With ``launch.drain``, such a host passes
 SIGTERM to its agent alone, and exits when the coordinator has dismissed the agent.  With
 ``store=etcd`` every host runs a coordinator process, and joins whichever is elected.
+
+A cloud's notice drains or stops in the same ways, but by its own deadline.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +45,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.common.console import Console
+from ftrain.launch.common.events import SpotData
 from ftrain.launch.common.exits import ExitProgress, all_children, is_dumping_core, is_exiting
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.health_command import require_runnable
@@ -53,12 +57,16 @@ from ftrain.launch.common.leader_address import (
     coordinator_address,
     coordinator_channel,
 )
+from ftrain.launch.common.preemption import PREEMPTION_SIGNAL, Preemption
 from ftrain.launch.common.run_directory import RunDirectory
+from ftrain.launch.common.save_messages import SaveRequest
 from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
 from ftrain.launch.reporting.hosts import exit_code_of_others, other_coordinator
 from ftrain.launch.reporting.trainers import read_step_numbers
+from ftrain.launch.supervisor.cloud_services import CloudNotice
 from ftrain.launch.supervisor.host_status import HostStatus
 from ftrain.launch.supervisor.metrics import start_exporter
+from ftrain.launch.supervisor.notice_watch import NoticeWatch, notice_source, spot_notice
 from ftrain.launch.supervisor.notifying import end_reason, report_job_end, report_job_start
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, SchedulerJob
@@ -85,6 +93,8 @@ _REJOIN_KEY = "launch.rejoin_timeout_s"
 _OWN_COORDINATOR = "the coordinator on this host, which checkpoints and restarts need"
 _SLOW_EXITS = "waiting for the ranks to release memory or write core files; Ctrl-C ends the wait"
 _STOP_REJOIN_S_MIN = 5.0  # for the coordinator to come back during a stop
+_REPEAT_NOTICE_S = 0.5
+_SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGHUP)  # that a preempted machine sends as it ends
 
 
 @dataclass(slots=True)
@@ -144,6 +154,9 @@ class JobSupervisor:
         self._incarnation = 0  # newest that an agent got
         self._mark = ""  # of the launch that was joined
         self._draining = False
+        self._notice: CloudNotice | None = None  # the first that this host has acted on
+        self._grace_s = job.config.launch.stop_grace_s  # or the period of that notice
+        self._unsent: list[Notice | SaveRequest] = []
         self._stop_deadline_s = 0.0  # monotonic; under Slurm it may be after the grace period
         self._exit_by_s = math.inf  # after a signal, slow ranks are not waited for beyond this
         self._joins = listener is None or job.election is not None  # the job can outlive this host
@@ -175,6 +188,9 @@ class JobSupervisor:
                 if not self._joins:
                     self._start_nodes()
                 self._processes.spawn(self._follow_coordinator())
+                if source := notice_source(self._job.config):
+                    watch = NoticeWatch(self._job.config, source, self._tell, self._preempt)
+                    self._processes.spawn(watch.run())
                 code = await self._processes.exit_code
                 self._report_end(code)
                 await self._record_end(code)  # before another host can be elected
@@ -362,6 +378,8 @@ class JobSupervisor:
         self._exit_by_s = min(self._exit_by_s, time.monotonic() + left_s)
         if self._processes.finished:
             return  # how it ended is said
+        if self._notice is not None and number in _SHUTDOWN_SIGNALS:
+            return  # the drain or the stop is under way, and only its deadline may have moved
         if self._pending.stop is not None:
             if interrupt:
                 text = "ftrain: forced to stop: progress since the last checkpoint is lost"
@@ -398,6 +416,8 @@ class JobSupervisor:
         self._processes.spawn(self._stop_limit(grace_s, "this node was not drained"))
 
     async def _drained(self, node: int, incarnation: int) -> None:
+        if self._notice is not None and self._stop_deadline_s:  # the whole job stops after all
+            await wait_until(lambda: self._processes.finished, _GRACE_AFTER_END_S)
         if self._processes.finished:
             return
         self._send(NodeGone(node, incarnation, "it was drained"))
@@ -414,9 +434,60 @@ class JobSupervisor:
             grace_s = round(self._stop_deadline_s - began_s)
             advice = "check the file system, or stop earlier with sbatch's --signal"
             await asyncio.sleep(_END_NOTICE_S)  # the deadline may move either way
+        if self._notice is not None:
+            advice = f"the deadline of {self._notice.cause} has passed"
         progress = self._waits.save_progress()
         progress = progress and f" ({progress})"
         self._processes.fail(f"{what} within {grace_s:g} s of the stop request{progress}: {advice}")
+
+    # ------------------------------------------------------------------ the cloud's notices
+
+    def _tell(self, text: str, data: SpotData) -> None:
+        """Have the coordinator report what this host has heard.  An early warning also saves."""
+        self._unsent.append(spot_notice(text, data))
+        if data.status == "warning":
+            self._unsent.append(SaveRequest(data.cause))
+        self._send_unsent()
+
+    def _send_unsent(self) -> None:
+        while self._unsent and self._agents and self._post(self._unsent[0]):
+            del self._unsent[0]
+
+    def _preempt(self, notice: CloudNotice) -> None:
+        """Drain this node if the job may go on without it, or else stop the job."""
+        self._exit_by_s = min(self._exit_by_s, notice.deadline_s)
+        if self._notice is not None or self._processes.finished:
+            return
+        self._notice = notice
+        job = self._job
+        drains = self._joins and (job.spares > 0 or job.elastic)
+        if not any(agent.alive if drains else agent.child for agent in self._agents):
+            self._console.line(f"ftrain: {notice.cause}: nothing runs here now")
+            self._processes.finish(EXIT_SAVED)
+            return
+        self._grace_s = max(0, round(self._exit_by_s - time.monotonic()))
+        action = "draining this node" if drains else "saving and stopping"
+        self._console.line(f"ftrain: {notice.cause}: {action} (up to {self._grace_s:g} s)")
+        if drains:
+            self._draining = True
+            self._agents[0].stop(PREEMPTION_SIGNAL)
+        self._processes.spawn(self._repeat_notice(notice.cause, stops_job=not drains))
+        # Machines often outlive their deadline, so a short notice does not cut a save off.
+        limit_s = max(self._grace_s, job.config.launch.stop_grace_s)
+        failure = "this node was not drained" if drains else "nothing was saved"
+        self._processes.spawn(self._stop_limit(limit_s, failure))
+
+    async def _repeat_notice(self, cause: str, *, stops_job: bool) -> None:
+        """The coordinator may be replaced, its ticks may lag, and the deadline may come closer."""
+        node = self._job.config.launch.node_rank
+        while not self._processes.finished:
+            left_s = max(0.0, self._exit_by_s - time.monotonic())
+            self._post(Preemption(node, self._incarnation, cause, left_s, stops_job))
+            await asyncio.sleep(_REPEAT_NOTICE_S)
+
+    @property
+    def _leaving(self) -> bool:
+        return self._pending.stop is not None or self._draining or self._notice is not None
 
     # ------------------------------------------------------------------ the coordinator connection
 
@@ -425,11 +496,15 @@ class JobSupervisor:
             self._pending.gone.append(message)
         else:
             self._pending.stop = message
+        self._post(message)  # and again on the next connection
+
+    def _post(self, message: object) -> bool:
+        """Send a message if there is a connection; returns whether there was one."""
         if self._channel is not None and not self._channel.closed:
-            try:
+            with suppress(FtrainError):
                 self._channel.post(message)
-            except FtrainError:
-                pass  # said again on the next connection
+                return True
+        return False
 
     async def _follow_coordinator(self) -> None:
         """Stay connected to the coordinator and print what it says, until the job is over."""
@@ -447,6 +522,7 @@ class JobSupervisor:
                         channel.post(self._join_request())
                     for message in self._pending.messages():
                         channel.post(message)
+                    self._send_unsent()
                     await self._listen(channel)
             except AuthenticationError as error:
                 self._processes.fail(str(error), error.exit_code)
@@ -483,9 +559,9 @@ class JobSupervisor:
         where, limit_s, key = coordinator_address(self._job), outage.limit_s, outage.key
         if not self._served and self._download.alive():
             outage.since_s = now_s
-        if self._pending.stop is not None or self._draining:  # leave time to save without it
-            grace_s = self._job.config.launch.stop_grace_s
-            stop = max(grace_s // 3, _STOP_REJOIN_S_MIN), "launch.stop_grace_s"
+        if self._leaving:  # leave time to save without it
+            setting = self._notice.cause if self._notice else "launch.stop_grace_s"
+            stop = max(self._grace_s // 3, _STOP_REJOIN_S_MIN), setting
             limit_s, key = min((limit_s, key), stop)
         if now_s > outage.since_s + limit_s and not self._processes.finished:
             advice = "the launch on node 0 runs and can be reached"
@@ -551,7 +627,7 @@ class JobSupervisor:
         read = partial(exit_code_of_others, self._directory.path, node, since_s)
         wait = Wait("rescue", "the other hosts to save and exit", limit=stall_limit(RESCUE_S_MAX))
         async with self._waits.own.during(wait):
-            while not (self._pending.stop or self._draining or self._surviving_coordinator(outage)):
+            while not (self._leaving or self._surviving_coordinator(outage)):
                 try:
                     code = await asyncio.wait_for(off_loop(read), _STATUS_READ_S)
                 except TimeoutError:
@@ -581,6 +657,7 @@ class JobSupervisor:
         if not self._agents:
             self._incarnation = answer.incarnation  # also if this host's clock was set back
             self._start_nodes()
+            self._send_unsent()
 
     async def _listen(self, channel: Channel) -> None:
         while True:

@@ -54,6 +54,7 @@ def scratch_arguments(request: LaunchRequest, config: FtrainConfig, run_dir: Pat
         checkpoint=replace(config.checkpoint, dir="", remote=""),
         metrics=default.metrics,
         store=StoreConfig(),
+        spot=default.spot,
     )
     flags = ["-m"] * request.module + ["--no-python"] * request.no_python
     return [*to_overrides(config), *flags, "--", *request.argv]
