@@ -70,6 +70,7 @@ nav:
           - GPUs: reference/gpus.md
           - Hosts and schedulers: reference/clusters.md
           - Elastic jobs: reference/elastic.md
+          - Spot machines: reference/spot.md
       - Saving:
           - Intervals: reference/overhead.md
           - Parity: reference/parity.md

@@ -40,6 +40,7 @@ from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.host_names import own_name, with_hosts
 from ftrain.launch.common.parity_groups import rack_of
+from ftrain.launch.common.preemption import PREEMPTION_SIGNAL
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.recovery.node_file import NodeFile, write_node_file
 from ftrain.recovery.protocol.membership.effects import (
@@ -140,7 +141,7 @@ class Agent:
     async def run(self) -> int:
         """Serve until the job is over; returns the exit code, with every child gone."""
         self._loop.set_exception_handler(self._unexpected)
-        for number in STOP_SIGNALS:
+        for number in (*STOP_SIGNALS, PREEMPTION_SIGNAL):
             self._loop.add_signal_handler(number, self._signalled, number.name)
         if self._snapshots.manager is not None:
             self._snapshots.manager.start()

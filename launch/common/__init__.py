@@ -41,6 +41,7 @@ Processes and hosts:
 - ``command_channel.py``: the socket on which a command under ``--attach`` reports its job.
 - ``devices.py``: a rank's GPU and NUMA binding, as torchrun's options set them.
 - ``hardware.py``: reads GPUs from NVML, and InfiniBand ports from sysfs.
+- ``preemption.py``: how a cloud's notice reaches the agent and the coordinator.
 - ``slurm.py``: describes the launch's Slurm allocation.
 
 Elected coordinators and fleets:

@@ -39,6 +39,7 @@ _WARNINGS = (
     "spike",
     "rate_jump",
     "unequal_draws",
+    "spot",
     "adoption",
     "spares",
     "stall",

@@ -175,6 +175,21 @@ class UnequalDrawsEvent(TextEvent, frozen=True, kw_only=True, tag="unequal_draws
     """On other ranks or another layout, the random numbers or samples no longer fit together."""
 
 
+class SpotData(Struct, frozen=True, kw_only=True):
+    """What one host has heard from its cloud."""
+
+    node: int
+    status: str  # notice | warning (early) | unheard (the service does not answer)
+    cause: str = ""
+    left_s: float | None = None  # until the machine ends
+
+
+class SpotEvent(TextEvent, frozen=True, kw_only=True, tag="spot"):
+    """A cloud has announced a machine's end, or its notices can't be heard."""
+
+    data: SpotData
+
+
 class AdoptionEvent(TextEvent, frozen=True, kw_only=True, tag="adoption"):
     """This replica group has taken a fleet's state that lacks its own work."""
 
@@ -685,6 +700,7 @@ ProblemEvent = (
     | UnequalDrawsEvent
     | StallEvent
     | AdoptionEvent
+    | SpotEvent
 )
 
 EVENT_TYPES: dict[str, type[Event]] = {

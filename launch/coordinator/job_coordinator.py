@@ -39,6 +39,7 @@ from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.events import EVENTS_FILE, LaunchEvent, parse_event
 from ftrain.launch.common.heartbeat import answer_heartbeats
+from ftrain.launch.common.preemption import Preemption
 from ftrain.launch.common.save_messages import SaveRequest
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
@@ -61,7 +62,7 @@ from ftrain.recovery.protocol.membership.transitions import Phase
 # At Python's default of 700, scanning a large job's reports for garbage costs most of the time.
 _GC_ALLOCATIONS = 100_000
 
-_Input = NodeReport | NodeGone | StopRequest | Disconnected
+_Input = NodeReport | NodeGone | StopRequest | Preemption | Disconnected
 
 
 class Coordinator:
@@ -316,8 +317,10 @@ class Coordinator:
                 elif isinstance(message, SaveRequest):
                     for feature in self.features:
                         feature.save_requested(message, partial(_reply, channel))
-                elif isinstance(message, NodeGone):
+                elif isinstance(message, NodeGone | Preemption):
                     self._add_to_batch(message)
+                elif isinstance(message, Notice):
+                    self._on_notice(message, channel.peer.node)
                 elif isinstance(message, JoinRequest):
                     channel.post(await self._admission.admit(message, channel))
                 else:

@@ -66,6 +66,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
             round(config.launch.outage_timeout_s / TICK_S), config.launch.own_outage_restarts
         ),
         stalls=StallPolicy(config.detection.user_stall_s, config.detection.stall_timeout_s),
+        movable=config.snapshot.enabled,
     )
 
 

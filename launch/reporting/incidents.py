@@ -94,6 +94,7 @@ class IncidentRecord:
     hardware: tuple[str, ...] = ()  # findings on any node, at the failure or during the recovery
     script_start: str = ""  # without a Session loop: "resumed", "started_over" or "unknown"
     timed_out: bool = False  # it was planned, but no step ended in time to be saved
+    timed_out_on_notice: bool = False
     step_offset: int = 0  # the run's step minus that of the trainer which has gone on
 
     @property
@@ -138,7 +139,8 @@ class IncidentRecord:
             how = "Recovered in place"
             path = f" Only rank{'s' * (len(self.new_ranks) > 1)} {ranks} started anew."
         if self.timed_out and self.steps_recomputed:
-            path += f" {timeout_text(self.steps_recomputed).capitalize()}."
+            cost = timeout_text(self.steps_recomputed, noticed=self.timed_out_on_notice)
+            path += f" {cost.capitalize()}."
         known = self.samples_lost or (self.check is not None and self.check.same_data)
         samples = f", {count_text(self.samples_lost, 'sample')} lost" if known else ""
         return (
@@ -261,6 +263,7 @@ def make_record(
         fallback=incident.formation.fallback,
         rebuild=rebuild,
         timed_out=incident.timed_out,
+        timed_out_on_notice=incident.timed_out_on_notice,
         world_size=incident.formation.world_size,
     )
     return record if incident.progress_known else _without_session(record, incident)

@@ -27,6 +27,12 @@ Supervising:
 - ``host_status.py``: keeps rewriting this host's status file, for ``ftrain status``.
 - ``waits.py``: shows what the job and this host wait for.
 
+Spot machines:
+
+- ``metadata_client.py``: makes HTTP requests to a cloud's metadata service.
+- ``cloud_services.py``: reads the notices of EC2, Google and Azure.
+- ``notice_watch.py``: polls for them, and decides when to act.
+
 Several hosts:
 
 - ``rendezvous.py``: finds this host's node rank and the run id.

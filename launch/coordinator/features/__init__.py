@@ -30,6 +30,7 @@ Acting on trouble:
 - ``failure_rate.py``: estimates the time between failures.
 - ``rates.py``: measures transfer rates for the planner.
 - ``time_limit.py``: stops before Slurm's time limit, and extends the grace period.
+- ``notice_deadline.py``: tells every host how long a cloud's notice leaves a stop.
 - ``leadership.py``: runs the tasks of an elected coordinator.
 - ``state_disk.py``: retries storing the state on a full disk.
 

@@ -18,6 +18,7 @@ from ftrain.launch.coordinator.features.launch_start import LaunchStart
 from ftrain.launch.coordinator.features.leadership import Leadership
 from ftrain.launch.coordinator.features.lost_directories import LostDirectories
 from ftrain.launch.coordinator.features.node_changes import NodeChanges
+from ftrain.launch.coordinator.features.notice_deadline import NoticeDeadline
 from ftrain.launch.coordinator.features.own_checkpoints import OwnCheckpoints
 from ftrain.launch.coordinator.features.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.features.progress import Progress
@@ -78,6 +79,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     NodeChanges,
     JobLapses,
     TimeLimit,
+    NoticeDeadline,
     JobFailureRate,
     # What the nodes have found out about their state.
     Restores,

@@ -79,7 +79,7 @@ class JobWaits(JobFeature):
             self._stop_deadline_s = time.monotonic() + self._spec.config.launch.stop_grace_s
 
     def extend_stop(self, left_s: float) -> Notice:
-        """Slurm leaves a stop this much time; returns the notice that tells the supervisors."""
+        """Slurm or a cloud leaves a stop this much time; returns what tells the supervisors."""
         self._extended_s = time.monotonic() + left_s
         return Notice(STOP_DEADLINE, "", {"left_s": left_s})
 
