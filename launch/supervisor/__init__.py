@@ -28,6 +28,12 @@ Supervising:
 - ``user_commands.py``: obeys and answers ``ftrain save`` and ``ftrain stop``.
 - ``waits.py``: shows what the job and this host wait for.
 
+Spot machines:
+
+- ``metadata_client.py``: makes HTTP requests to a cloud's metadata service.
+- ``cloud_services.py``: reads the notices of EC2, Google and Azure.
+- ``notice_watch.py``: polls for them, and decides when to act.
+
 Several hosts:
 
 - ``rendezvous.py``: finds this host's node rank and the run id.
