@@ -23,13 +23,16 @@ from obstore.store import S3Store
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import SegmentStream
 from ftrain.checkpoint.remote.backends.multipart import PART_BYTES
+from ftrain.checkpoint.remote.bucket import BucketStore
 from ftrain.checkpoint.remote.place import Place
+from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.remote.upload import upload
-from ftrain.checkpoint.storage.files import LocalFile
+from ftrain.checkpoint.storage.files import LocalFile, page_buffer
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.protocol.messages import Share, VersionId
 
@@ -69,8 +72,23 @@ def write_weights(path: Path, chunks: int) -> None:
         stream.finish(b"")
 
 
-def measure(path: Path, url: str, rounds: int) -> dict[str, list[float]]:
-    """The MB/s of each way to upload, in each round."""
+def snapshot_of(path: Path) -> memoryview:
+    """A sealed snapshot with the file's content."""
+    with closing(SegmentReader(LocalFile(path))) as source:
+        buffer = page_buffer(source.plan.total_bytes)
+        writer = ImageWriter(buffer, source.plan, source.identity)
+        writer.begin(b"")
+        scratch = Scratch()
+        for chunk in range(writer.chunks):
+            start, stop = source.plan.layout.chunk_range(chunk)
+            writer.data[start:stop] = source.read(chunk, scratch)
+            writer.finish_chunk(chunk)
+        writer.seal()
+    return buffer
+
+
+def measure(path: Path, url: str, rounds: int) -> tuple[dict[str, list[float]], float]:
+    """The MB/s of each way to upload in each round, and a direct upload's CPU seconds per GB."""
     place = Place(f"s3://{KEY}:{KEY}@bucket?endpoint_override={url}&region=us-east-1")
     client = S3Store(
         "bucket",
@@ -89,13 +107,23 @@ def measure(path: Path, url: str, rounds: int) -> dict[str, list[float]]:
         with closing(SegmentReader(LocalFile(path))) as source:
             upload(place, Pace(), 1, source, lambda nbytes: None)
 
+    snapshot = snapshot_of(path)
+    bucket = BucketStore(path.parent, RemoteStore(place))
+    cpu_s = []
+
+    def direct() -> None:
+        began_s = time.process_time()
+        bucket.write_image(1, VersionId(1, 1), 0, snapshot)
+        cpu_s.append(time.process_time() - began_s)
+
     ways: dict[str, Callable[[], object]] = {
         "obstore, its defaults": lambda: client.put("1/plain", path),
         "obstore, ftrain's part size and connections": lambda: client.put(
             "1/plain", path, chunk_size=PART_BYTES, max_concurrency=place.limits.threads
         ),
         "ftrain, transfer only": uncompressed,
-        "ftrain, verified and compressed": checkpoint,
+        "ftrain, direct from a snapshot": direct,
+        "ftrain, compressed copy of a file": checkpoint,
     }
     rates: dict[str, list[float]] = {name: [] for name in ways}
     for _ in range(rounds):
@@ -104,7 +132,7 @@ def measure(path: Path, url: str, rounds: int) -> dict[str, list[float]]:
             began = time.perf_counter()
             send()
             rates[name].append(path.stat().st_size / 1e6 / (time.perf_counter() - began))
-    return rates
+    return rates, statistics.median(cpu_s) / (len(snapshot) / 1e9)
 
 
 def report(mib: int, rounds: int) -> None:
@@ -112,9 +140,9 @@ def report(mib: int, rounds: int) -> None:
     with tempfile.TemporaryDirectory() as folder, s3_server(Path(folder, "served")) as url:
         path = Path(folder, "rank0.seg")
         write_weights(path, max(1, (mib << 20) // CHUNK_BYTES))
-        rates = measure(path, url, rounds)
+        rates, cpu_s = measure(path, url, rounds)
     medians = {name: statistics.median(values) for name, values in rates.items()}
     best = max(rate for name, rate in medians.items() if name.startswith("obstore"))
     rows = [(name, round(rate), f"{rate / best:.0%}") for name, rate in medians.items()]
     print_table("Upload of one file", ("client", "median MB/s", "of obstore's rate"), rows)
-    write_results("upload_rate", {"mib": mib, "mb_per_s": rates})
+    write_results("upload_rate", {"mib": mib, "mb_per_s": rates, "direct_cpu_s_per_gb": cpu_s})

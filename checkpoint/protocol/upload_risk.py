@@ -15,6 +15,10 @@ _INTERVAL_UPLOADS_MIN = 1.25
 # An upload shares the network with training.  That is not measured, so it is assumed to cost at
 # least this share of its duration.
 _COST_SHARE_MIN = 0.005
+# The rest of a notice is for hearing it, ending the step, and publishing.
+_NOTICE_SHARE_MAX = 0.75
+# Notices are best effort, so this share of the machines is assumed to vanish without one.
+_UNANNOUNCED_SHARE = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +40,17 @@ class Machines:
         return (self.trained_s + _ASSUMED_LIFETIME_S) / (self.losses + 1)
 
 
-def upload_interval_s(upload_s: float, cost_s: float, lifetime_s: float) -> float:
+def fits_notice(upload_s: float, notice_s: float) -> bool:
+    """Whether a stop can save within a notice."""
+    return upload_s < _NOTICE_SHARE_MAX * notice_s
+
+
+def upload_interval_s(
+    upload_s: float, cost_s: float, lifetime_s: float, notice_s: float = 0.0
+) -> float:
     """Young's interval for an upload that takes ``upload_s``, and ``cost_s`` of training time."""
+    if fits_notice(upload_s, notice_s):
+        lifetime_s /= _UNANNOUNCED_SHARE
     cost_s = max(cost_s, _COST_SHARE_MIN * upload_s)
     best_s = min(sqrt(2 * cost_s * lifetime_s), _INTERVAL_S_MAX)
     return max(best_s, _INTERVAL_UPLOADS_MIN * upload_s, FIRST_UPLOAD_S)

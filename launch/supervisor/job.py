@@ -45,6 +45,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.common.console import Console
+from ftrain.launch.common.direct_uploads import read_in_bucket
 from ftrain.launch.common.events import SpotData
 from ftrain.launch.common.exits import ExitProgress, all_children, is_dumping_core, is_exiting
 from ftrain.launch.common.fleet_job import END_SIGNAL
@@ -471,6 +472,14 @@ class JobSupervisor:
             await asyncio.sleep(_END_NOTICE_S)  # the deadline may move either way
         if self._notice is not None:
             advice = f"the deadline of {self._notice.cause} has passed"
+        config = self._job.config.checkpoint
+        if config.remote and briefly(partial(read_in_bucket, Path(config.dir)), None):
+            # The save is the last upload too, and nothing else of it would be left.
+            limit = f"up to {config.remote_end_s:g} s more (checkpoint.remote_end_s)"
+            self._console.line(f"ftrain: the last upload has outlasted {grace_s:g} s: {limit}")
+            await asyncio.sleep(config.remote_end_s)
+            grace_s += config.remote_end_s
+            advice = "check the bucket, or give it longer with checkpoint.remote_end_s"
         progress = self._waits.save_progress()
         progress = progress and f" ({progress})"
         self._processes.fail(f"{what} within {grace_s:g} s of the stop request{progress}: {advice}")

@@ -77,6 +77,9 @@ class JobInterval(JobFeature):
 
     def give_advice(self) -> None:
         """Recommend another interval, if that would lose less time."""
+        # The advice does not know that the machines may vanish.
+        if self._job.spec.config.spot.preemptible or math.isfinite(self.upload_every_s):
+            return
         history = History.of(self._job.log.run_summary)
         if advice := advise(self._config, history, self.every_s):
             self._announce(Notice("info", advice, {}))

@@ -12,7 +12,12 @@ from pathlib import Path
 import msgspec
 
 from ftrain.checkpoint.interval import follows_writes
-from ftrain.checkpoint.protocol.upload_risk import FIRST_UPLOAD_S, Machines, upload_interval_s
+from ftrain.checkpoint.protocol.upload_risk import (
+    FIRST_UPLOAD_S,
+    Machines,
+    fits_notice,
+    upload_interval_s,
+)
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.wire import BAD_INPUT
@@ -28,8 +33,6 @@ _LOOK_S = 1.0
 _STORE_S = 60.0
 # The user is told of a new interval once it differs by this factor.
 _CHANGE_MIN = 2.0
-# The rest of a notice is for hearing it, ending the step, and publishing.
-_NOTICE_SHARE_MAX = 0.75
 
 
 class UploadRisk(JobFeature):
@@ -90,7 +93,8 @@ class UploadRisk(JobFeature):
         written = job.state.observed.current.written
         upload_s = self._upload_s()
         lifetime_s = self.machines.lifetime_s
-        every_s = upload_interval_s(upload_s, written.data.cost_s if written else 0.0, lifetime_s)
+        cost_s = written.data.cost_s if written else 0.0
+        every_s = upload_interval_s(upload_s, cost_s, lifetime_s, self._config.spot.notice_s)
         if (copies := job.features[Uploads].copies) is not None:
             copies.follow_checkpoints(every_s)
         # Ranks without snapshots pause for each checkpoint, and choose its interval themselves.
@@ -107,6 +111,8 @@ class UploadRisk(JobFeature):
                 f"ftrain: uploading every {every_s:.0f} s: the run's machines {why}, they are "
                 f"assumed to last {lifetime_s / 3600:.1f} h, and an upload takes {upload_s:.1f} s"
             )
+            if not self._config.spot.preemptible:
+                text += ". If they are preemptible, name the cloud with spot=, or say spot=other"
             job.log.announce(Notice("info", text, {}))
 
     def _upload_early(self) -> None:
@@ -131,7 +137,7 @@ class UploadRisk(JobFeature):
             notice_s = self._config.launch.stop_grace_s
             limit = f"launch.stop_grace_s={notice_s:g}"
         upload_s = self._upload_s()
-        if self._has_warned or upload_s <= _NOTICE_SHARE_MAX * notice_s:
+        if self._has_warned or not upload_s or fits_notice(upload_s, notice_s):
             return
         self._has_warned = True
         self._job.log.announce_warning(

@@ -207,3 +207,16 @@ def test_one_preemptible_host_uploads_early_and_recovers_during_an_outage(spot):
     wait_for(lambda: host.popen.terminate() or host.events("end"))
     assert host.wait() == 75
     assert spot.require_plain_weights() > reached
+
+
+def test_a_stop_overtakes_a_slow_upload_and_outlasts_its_grace_period(spot):
+    limits = "checkpoint.remote_bytes_per_s_max=8000", "launch.stop_grace_s=4"
+    spot.job("spot=other", "checkpoint.every_steps=30", *limits)
+    host = spot.host(0)
+    wait_for(lambda: spot.train(host) > 35)
+    host.popen.terminate()
+    assert host.wait() == 75
+    assert "the last upload has outlasted 4 s" in host.shown
+    written = [one["data"]["version"]["step"] for one in host.events("written")]
+    assert written == [spot.require_plain_weights()]
+    assert written[0] > 35

@@ -48,6 +48,8 @@ def measure(job, *, write_s, upload_s, cost_s=0.0):
 def test_the_interval_follows_the_cost_and_the_lifetime_within_bounds():
     assert upload_interval_s(67, 1, 2 * HOUR) == 120
     assert upload_interval_s(67, 1, 8 * HOUR) == upload_interval_s(67, 4, 2 * HOUR) == 240
+    assert upload_interval_s(67, 1, 2 * HOUR, notice_s=120) == 240
+    assert upload_interval_s(67, 1, 2 * HOUR, notice_s=30) == 120
     assert upload_interval_s(0, 0, 2 * HOUR) == 60
     assert upload_interval_s(67, 10, 1000 * HOUR) == 1800
     assert upload_interval_s(2000, 1, HOUR) == 2500
