@@ -16,7 +16,7 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats import chunk_encoder
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
-from ftrain.checkpoint.formats.segment_writer import stream_parts
+from ftrain.checkpoint.formats.segment_writer import SegmentStream
 from ftrain.checkpoint.remote.backends import multipart
 from ftrain.checkpoint.remote.backends.multipart import PART_BYTES, PartPool
 from ftrain.checkpoint.remote.place import Place
@@ -178,7 +178,7 @@ def test_ranges_are_parallel_and_exact(request, server):
 
 @pytest.mark.parametrize("chunk_bytes", [1 << 16, 4 << 20])
 def test_one_file_is_compressed_by_several_threads(tmp_path, monkeypatch, chunk_bytes):
-    values = np.random.default_rng(0).standard_normal(5_500_000, np.float32)
+    values = np.random.default_rng(0).standard_normal(21 << 18, np.float32)
     whole = Placement.whole(values.shape)
     segments = lay_out([Segment("w", "float32", values.shape, "0", 0, values.nbytes, whole)])
     plan = ImagePlan(segments, (Share("0", 0, 0, 1),), 5, chunk_bytes)
@@ -188,7 +188,12 @@ def test_one_file_is_compressed_by_several_threads(tmp_path, monkeypatch, chunk_
     encode = chunk_encoder.encode_chunk
 
     def write(sink):
-        return stream_parts(identity, plan, [values], b"small", sink)
+        stream = SegmentStream(sink, identity, plan, compress=True)
+        for start in range(0, values.nbytes, chunk_bytes):
+            chunk = values.view(np.uint8)[start : start + chunk_bytes].copy()
+            stream.add(chunk.data)
+            chunk[:] = 0  # the stream must be done with it
+        return stream.finish(b"small")
 
     monkeypatch.setattr(chunk_encoder, "_slots", [])
     alone = stream_object(place, Pace(), 1, identity, write, retry=False)
@@ -200,7 +205,7 @@ def test_one_file_is_compressed_by_several_threads(tmp_path, monkeypatch, chunk_
     assert alone.nbytes < 0.9 * values.nbytes
     with closing(SegmentReader(RemoteFile(place, "2/5/rank0.seg"))) as reader:
         chunks = [reader.read(number, Scratch()) for number in range(reader.chunks)]
-        assert b"".join(chunks).startswith(values.tobytes())
+        assert b"".join(chunks) == values.tobytes()
         assert reader.small == b"small"
 
 

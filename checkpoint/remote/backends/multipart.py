@@ -7,6 +7,7 @@ and drops it once the request has ended, which is how the pool learns of that.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 import weakref
@@ -139,6 +140,8 @@ class _Upload:
 
     def abort(self) -> None:
         """Cancel the requests, and have the server delete the parts."""
+        if sys.is_finalizing():  # the sending thread no longer runs, and may hold the lock
+            return
         with self._pool.changed:
             self._aborted = True
             self._queue.clear()
