@@ -185,13 +185,23 @@ class CheckpointConfig:
     remote_keep_last: int = 2
     remote_keep_every: int = 0  # steps; 0: none but the last ones
     remote_bytes_per_s_max: float = 0.0  # of the copying; 0: no limit
-    remote_streams: int = 32  # concurrent requests of each node
+    remote_streams: int | None = None  # concurrent requests of each node; None: 4, or 32 if direct
     remote_end_s: float = 600.0  # for uploading the last checkpoint at the end; 0: no upload
 
     @property
     def every_s(self) -> float:
         """The time between checkpoints, before any stretching."""
         return 300.0 if self.durable_every_s is None else self.durable_every_s
+
+    @property
+    def copy_streams(self) -> int:
+        """A node's concurrent requests for copies from and to its disk."""
+        return self.remote_streams or 4
+
+    @property
+    def direct_streams(self) -> int:
+        """A node's concurrent requests for direct uploads, which must fit into a notice."""
+        return self.remote_streams or 32
 
     @property
     def upload_every_s(self) -> float:

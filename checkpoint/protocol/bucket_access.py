@@ -12,7 +12,7 @@ class BucketAccess:
     """How this host reaches ``checkpoint.remote``.  The URI may hold its credentials."""
 
     uri: str = ""
-    streams: int = CheckpointConfig().remote_streams
+    streams: int = CheckpointConfig().direct_streams
     bytes_per_s_max: float = 0.0  # this node's share of the job's limit; 0: none
 
     @classmethod
@@ -21,7 +21,7 @@ class BucketAccess:
         settings = config.checkpoint
         nodes = config.launch.local_nodes or config.launch.nnodes
         share = settings.remote_bytes_per_s_max / nodes
-        return cls(settings.remote, settings.remote_streams, share)
+        return cls(settings.remote, settings.direct_streams, share)
 
 
 NO_BUCKET = BucketAccess()

@@ -17,5 +17,5 @@ remote_every_steps: 0  # > 0: instead, the first checkpoint in each so many step
 remote_keep_last: 2
 remote_keep_every: 0
 remote_bytes_per_s_max: 0.0  # 0: no limit
-remote_streams: 32  # concurrent requests of each node
+remote_streams: null  # concurrent requests of each node; null: 4, or 32 for direct uploads
 remote_end_s: 600.0  # for uploading the last checkpoint at the end; 0: no upload

@@ -504,7 +504,7 @@ def store_client(
     owner: str = "",
 ) -> StoreClient:
     """A client of ``checkpoint.remote``; the other arguments are :class:`StoreClient`'s."""
-    limits = Limits(bytes_per_s=config.remote_bytes_per_s_max, threads=config.remote_streams)
+    limits = Limits(bytes_per_s=config.remote_bytes_per_s_max, threads=config.copy_streams)
     return StoreClient(
         config.remote, limits, on_told, watch, low_priority=low_priority, owner=owner
     )

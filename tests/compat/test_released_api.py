@@ -185,6 +185,8 @@ def test_config_keys_keep_their_defaults_and_can_be_set(released):
     chosen = {*intervals, "checkpoint.durable_every_s", "snapshot.overhead_max"}
     chosen.add("checkpoint.remote_every_s")
     assert resolve([]).checkpoint.upload_every_s == released["checkpoint.remote_every_s"]
+    chosen.add("checkpoint.remote_streams")
+    assert resolve([]).checkpoint.copy_streams == released.get("checkpoint.remote_streams", 4)
     measured = dict.fromkeys(chosen & released.keys())
     assert resolve([]).snapshot.budget == SURFACES["f7c14eb"]["config"]["snapshot.overhead_max"]
     every_s = SURFACES["b39c49d"]["config"]["checkpoint.durable_every_s"]
