@@ -33,6 +33,7 @@ nav:
       - A GPU job with FSDP2: guide/gpu_job.md
       - Clusters: guide/clusters.md
       - Checkpoints: guide/checkpoints.md
+      - Rented and spot machines: guide/spot_machines.md
       - When something fails: guide/failures.md
       - Training across sites: guide/across_sites.md
   - Reference:

@@ -154,29 +154,8 @@ class Manager:
         self._rebuilder = self._make_rebuilder()
         self._chunks = ChunkServer(self._store, self._slots, setup.node, network)
         self._scrubber = self._make_scrubber()
-        folder = setup.checkpoint_dir
-        post = self._link.post
-        self._handover = HandoverWriter(
-            self._store,
-            folder,
-            identity,
-            secret,
-            post,
-            self._written,
-            network,
-            self._warn,
-            setup.bucket,
-        )
-        self._rescue = RescueServer(
-            self._store,
-            folder,
-            identity,
-            secret,
-            self._last_inventory,
-            network,
-            self._warn,
-            setup.bucket,
-        )
+        self._handover = self._make_handover_writer()
+        self._rescue = self._make_rescue_server()
         self._handlers = self._make_handlers()
 
     def _make_handlers(self) -> dict[type, Callable[[Any], None]]:
@@ -242,6 +221,31 @@ class Manager:
             self._written,
             self._scheduling.checkpoint_waits,
             setup.bucket,
+        )
+
+    def _make_handover_writer(self) -> HandoverWriter:
+        return HandoverWriter(
+            self._store,
+            self._setup.checkpoint_dir,
+            self._identity,
+            self._secret,
+            self._link.post,
+            self._written,
+            self._network,
+            self._warn,
+            self._setup.bucket,
+        )
+
+    def _make_rescue_server(self) -> RescueServer:
+        return RescueServer(
+            self._store,
+            self._setup.checkpoint_dir,
+            self._identity,
+            self._secret,
+            self._last_inventory,
+            self._network,
+            self._warn,
+            self._setup.bucket,
         )
 
     def _make_protector(self) -> Protector:

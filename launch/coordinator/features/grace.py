@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.files import NewFile, page_buffer
 from ftrain.comms.files.background import off_loop
 from ftrain.configs.schema import FtrainConfig
@@ -40,6 +41,11 @@ class GraceCheck(JobFeature):
     def for_job(cls, job: JobContext) -> Self:
         """Test the job's checkpoint directory."""
         return cls(job.spec.config, job.directories.store.directory, job.log.announce_warning)
+
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """The disk's speed says nothing now.  ``UploadRisk`` warns on preemptible machines."""
+        self._estimated = True
+        self._warned |= self._config.spot.preemptible
 
     def on_notice(self, event: Event, node: int) -> None:
         """Take a write time, or else estimate one as soon as the size of the state is known."""
