@@ -62,7 +62,8 @@ def stop(launch):
     return int(re.search(r"step (\d+) was copied", launch.shown)[1])
 
 
-def test_the_second_job_is_refused_and_the_first_command_resumes(job, uri, capsys):
+@pytest.mark.parametrize("later", [(), ("third", "first")], ids=["refusal", "resumes"])
+def test_the_second_job_is_refused_and_the_first_command_resumes(job, uri, capsys, later):
     with job("first", "checkpoint.every_steps=6", "checkpoint.remote_every_steps=6") as first:
         wait_for(lambda: len(first.events("copied")) > 1)
         first.kill("ftrain.launch.coordinator")
@@ -77,7 +78,7 @@ def test_the_second_job_is_refused_and_the_first_command_resumes(job, uri, capsy
     uploaded = RemoteStore(Place(uri)).find().manifest
     assert uploaded.index == DurableStore(first.run_dir / "checkpoints").find().manifest.index != ""
 
-    for name in ("third", "first"):  # the first folder then catches up
+    for name in later:  # the first folder then catches up
         with job(name) as launch:
             resumed, step = step, stop(launch)
         assert f"resumes at step {resumed} from the checkpoint" in launch.shown

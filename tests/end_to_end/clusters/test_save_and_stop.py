@@ -126,7 +126,7 @@ def test_all_groups_of_a_fleet_save_and_stop(tmp_path):
 
 def test_skypilots_script_stays_stopped_until_a_new_task_resumes_it(tmp_path):
     run = Run(tmp_path)
-    (tmp_path / "ftrain.yaml").write_text("checkpoint: {dir: shared}")
+    (tmp_path / "ftrain.yaml").write_text("{}")
     script = yaml.safe_load((RECIPES / "skypilot/skypilot.yaml").read_text())["run"]
     bucket = (tmp_path / "bucket").as_uri()
 

@@ -91,21 +91,21 @@ def finish(launch, level, steps=SNAPSHOTS):
         assert complaint not in launch.shown
 
 
-def crash(folder, script, case, steps=STEPS):
+def crash(folder, script, case, steps=STEPS, tokens=()):
     """Train on two ranks to beyond a checkpoint, and kill every process of the launch."""
     write_options(folder, ftrain=True, cases=[case], steps=steps, fault_at=FAULT_AT)
     every = f"checkpoint.durable_every_steps={CHECKPOINT_AT}"
-    with launching(folder, script, "--nproc-per-node=2", every) as launch:
+    with launching(folder, script, "--nproc-per-node=2", every, *tokens) as launch:
         for rank in (0, 1):
             waiting(launch, rank)
         until(launch, lambda: launch.events("published"))
         kill_all(launch)
 
 
-def resume(folder, script, case, ranks=2, steps=STEPS):
+def resume(folder, script, case, ranks=2, steps=STEPS, tokens=()):
     """The results of a launch that continues what :func:`crash` left."""
     write_options(folder, ftrain=True, cases=[case], steps=steps)
-    with launching(folder, script, f"--nproc-per-node={ranks}") as launch:
+    with launching(folder, script, f"--nproc-per-node={ranks}", *tokens) as launch:
         finish(launch, "durable", [CHECKPOINT_AT])
     return results(folder, case, ranks)
 

@@ -92,6 +92,15 @@ def test_a_checkpoint_of_fsdp2_resumes_with_tensor_parallelism(tmp_path, plain, 
 
 
 @pytest.mark.end_to_end
+def test_a_direct_upload_resumes_on_a_new_machine_with_another_layout(tmp_path, plain):
+    tokens = "spot=other", f"checkpoint.remote={(tmp_path / 'bucket').as_uri()}"
+    crash(tmp_path / "old", SCRIPT, "fsdp_without_dropout", tokens=tokens)
+    found = resume(tmp_path / "new", SCRIPT, "tp_resharded", tokens=tokens)
+    assert_same(found, plain["tp_resharded"])
+    assert not list(tmp_path.glob("*/run/**/*.seg"))
+
+
+@pytest.mark.end_to_end
 @pytest.mark.gpus(3)
 @pytest.mark.usefixtures("plain")
 def test_a_checkpoint_of_two_gpus_resumes_on_three(tmp_path, whole, crashed_fsdp):
