@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from types import FrameType
@@ -27,6 +28,8 @@ from ftrain.runtime.extensions.fast_restart.in_place.router import Collective
 from ftrain.runtime.state.values.samples import Sample
 
 BYTES_MAX = 64 * 1024 * 1024  # of one rank's results
+_ARRIVAL_S = 10.0  # for a record to come from a host that shares no directory
+_POLL_S = 0.1
 _SMALL_BYTES = 64 * 1024  # a result that is stored even if it equals the input
 _SAMPLED_VALUES = 256  # of each weight
 _OBJECT_GATHERS = ("all_gather_object", "gather_object")  # of host names, process ids and such
@@ -60,7 +63,11 @@ class SetUpRecord(msgspec.Struct):
 
 def read_record(context: RankContext, rank: int) -> SetUpRecord | None:
     """The newest record of the launch."""
-    data = launch_handoff(context.config).read(f"set-up-{rank}")
+    handoff = launch_handoff(context.config)
+    may_be_early = context.formation.warm_up and context.formation.bucket is not None
+    deadline_s = time.monotonic() + (_ARRIVAL_S if may_be_early else 0.0)
+    while (data := handoff.read(f"set-up-{rank}")) is None and time.monotonic() < deadline_s:
+        time.sleep(_POLL_S)  # the agent writes it
     try:
         return msgspec.msgpack.decode(data, type=SetUpRecord) if data else None
     except msgspec.DecodeError:
