@@ -119,7 +119,6 @@ for step, _ in session.steps():
     optimizer.zero_grad()
     if logs:
         mlflow.log_metric("value", step, step=step)
-        open("logs", "w").close()
     time.sleep(0.5 * os.path.exists("../slow"))
 """
 
@@ -139,13 +138,16 @@ def test_private_hosts_keep_one_tracker_run_and_learn_of_their_jobs_end(tmp_path
                 yield stack.enter_context(launch)
 
         (tmp_path / "slow").touch()
-        first, lost, spare = new_hosts("first", range(3), "--spares=1")
+        first, lost, spare = new_hosts("first", range(3), "--spares=1", "recovery.in_place=true")
+        # Only with the record of rank 1's set-up does the spare's script get that far.
+        wait_for(lambda: "can't warm up, because it opens a run in MLflow" in first.shown)
         wait_for(lambda: list(spare.run_dir.glob("trackers/*/*.logged")))
         wait_for(lambda: len(server.steps("value")[0]) > 6)
         lost.popen.kill()
-        wait_for((tmp_path / "first2/logs").exists)
+        wait_for(lambda: first.events("incident"))
         first.popen.terminate()
         assert [first.wait(), spare.wait()] == [75, 75]
+        assert "Recovered in place" in first.shown
         (tmp_path / "slow").unlink()
         second = list(new_hosts("second", range(2)))
         assert [host.wait(200) for host in second] == [0, 0]
