@@ -281,7 +281,7 @@ class World:
         self.gathered_ticks = self.waited_ticks = self.started_view = 0
 
     def run(self):
-        with mock.patch.object(adoption, "DurableStore", lambda name: self.sites[int(name)].disk):
+        with mock.patch.object(adoption, "rank_store", lambda _, name: self.sites[int(name)].disk):
             for site in self.sites:
                 site.start()
             faults = deque(self.case.faults)

@@ -98,8 +98,9 @@ class DirectUploads(JobFeature):
         """Make sure that the bucket has the run's newest checkpoint; returns its step, or -1."""
         local = await off_loop(self._job.directories.store.versions)
         uploaded = await off_loop(store.versions)
-        if not local or (uploaded and uploaded[0].key >= local[0].key):
+        if not local or (uploaded and uploaded[0].key > local[0].key):
             return uploaded[0].step if uploaded else -1
+        # This skips what is there already, and adds the pinned checkpoints of earlier runs.
         copies = self._job.features[Uploads].copies
         assert copies is not None
         if not await copies.copy_newest():

@@ -77,7 +77,7 @@ def start(run, folder="", remote="", *, enabled=True):
     script = check_script("train.py", module=False)
     directory = open_run_directory(Path(run), script, world_size=1, run_id="run")
     try:
-        _open_checkpoints(config, directory)
+        _open_checkpoints(config, directory, "secret")
     finally:
         directory.close()
     launch = os.urandom(8).hex()
