@@ -25,7 +25,7 @@ _UNANNOUNCED_SHARE = 0.25
 class Machines:
     """How long a run has trained, and how often it has lost all of its disks."""
 
-    launch: str = ""  # the newest
+    launch: str = ""  # the newest; "" if it has ended without losing its machines
     trained_s: float = 0.0
     losses: int = 0
 

@@ -28,12 +28,15 @@ from ftrain.checkpoint.formats.manifest import (
     FileRecord,
     Manifest,
     PublishedVersion,
+    parse_fence,
 )
 from ftrain.checkpoint.formats.segment_reader import FileHead, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import stream_parts
 from ftrain.checkpoint.formats.summary import needed_parts
 from ftrain.checkpoint.protocol.lineage import Fence, newest, next_fence
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.remote.common_history import remember
+from ftrain.checkpoint.remote.fetch import store_fences
 from ftrain.checkpoint.remote.read_ahead import ObjectReader, ReadAheadFile
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
@@ -98,6 +101,7 @@ class BucketStore(DurableStore):
         super().__init__(directory, pace)
         self.remote = remote
         self._listing: tuple[Survey[DurableVersion], Marks] | None = None
+        self._history: dict[int, FenceFile] = {}
 
     @property
     def name(self) -> str:
@@ -123,8 +127,16 @@ class BucketStore(DurableStore):
             began_s=time.time(),
             seed=msgspec.UNSET if seed is None else seed,
         )
-        self.remote.begin_fences([file])
+        # A write may arrive without an answer.  Only a parsed record has its digest.
+        self._history[fence] = parse_fence(file.encode(), self.name, str(fence))
+        self._history |= {one.fence: one for one in self.remote.begin_fences([file])}
         return record
+
+    def copy_history(self, local: DurableStore) -> None:
+        """Give ``local`` the generations' records that were seen here, without any request."""
+        records = tuple(self._history.values())
+        remember(local, records)
+        store_fences(records, local)
 
     def require_begun(
         self,
@@ -152,7 +164,9 @@ class BucketStore(DurableStore):
 
     def fence_files(self) -> tuple[FenceFile, ...]:
         """The generations' intact records, oldest first."""
-        return self.remote.fence_files()
+        files = self.remote.fence_files()
+        self._history |= {file.fence: file for file in files}
+        return files
 
     def fences(self) -> dict[int, Fence]:
         """The generations that were begun, by number."""
@@ -237,6 +251,7 @@ class BucketStore(DurableStore):
     def listing(self) -> tuple[Survey[DurableVersion], Marks]:
         """The survey and the marks.  During an outage, those of the last call or publication."""
         if self._listing is None:
+            self.fence_files()  # for copy_history
             return self._list()
         with suppress(ObjectStoreError):
             briefly(self._list, None, _LISTING_S)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
-from ftrain.checkpoint.formats.manifest import FileRecord, decode_manifest
+from ftrain.checkpoint.formats.manifest import FenceFile, FileRecord, decode_manifest
 from ftrain.checkpoint.formats.segment import HEADER, padded
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import RawCopy, plan_copy
@@ -102,7 +102,12 @@ def _refuse_another(
 def fetch_fences(store: RemoteStore, target: DurableStore) -> None:
     """Copy the fence records and the marks into ``target``; raises as :func:`fetch`."""
     target.add_marks(store.marks())
-    for record in store.fence_files():
+    store_fences(store.fence_files(), target)
+
+
+def store_fences(records: Iterable[FenceFile], target: DurableStore) -> None:
+    """Write the records into ``target`` as they are; raises ``RunDirectoryError``."""
+    for record in records:
         folder = target.directory / str(record.fence)
         with explained(folder, 0):
             make_folders(folder)

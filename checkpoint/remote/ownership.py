@@ -108,6 +108,17 @@ class PrefixOwnership:
 
         update(self._place, OWNER_NAME, change)
 
+    def release(self) -> None:
+        """Let the next job start at once.  A coordinator that is still alive renews again."""
+
+        def change(found: Tagged | None) -> bytes | None:
+            record = _decode(found)
+            if record is None or not record.is_held_by(self._token):
+                return None
+            return _encode(replace(record, state=OwnerState.RELEASED))
+
+        update(self._place, OWNER_NAME, change)
+
     def reserve(self, generation: int) -> None:
         """Check the right to write under ``generation``, and make later owners begin above it."""
         if not self._token:

@@ -34,9 +34,8 @@ def download_pins(store: RemoteStore, local: DurableStore) -> None:
 def upload_pins(store: RemoteStore, local: DurableStore) -> None:
     """Repeat in the store what was pinned and unpinned in ``local``."""
     here = local.pinned()
-    common = _common(
-        store, local
-    )  # second, because a directory that was just deleted unpins nothing
+    # This comes second, so that a directory that was just deleted unpins nothing.
+    common = _common(store, local)
     for key in here ^ common:
         store.pin(key, pinned=key in here)
     if here != common:

@@ -20,6 +20,7 @@ from functools import partial
 import msgspec
 
 from ftrain.checkpoint.formats.manifest import (
+    DIRECT_KEY,
     FenceFile,
     FileRecord,
     Manifest,
@@ -351,11 +352,13 @@ class RemoteStore:
         *,
         active: Collection[VersionKey] = (),
         withdrawn: Collection[VersionId] = (),
+        direct: Retention | None = None,
     ) -> tuple[str, ...]:
         """Remove this run's retired checkpoints and interrupted uploads; returns the object names.
 
         Works like DurableStore.sweep.  Parts that never became objects can't be seen from here: the
-        bucket needs a lifecycle rule for incomplete multipart uploads.
+        bucket needs a lifecycle rule for incomplete multipart uploads.  Direct uploads are on no
+        disk, so they also stay if the policy ``direct`` keeps them.
         """
         sizes = self.place.sizes()
         survey = self._survey(sizes)
@@ -366,6 +369,9 @@ class RemoteStore:
         keep |= {version.key for version in survey.unrecorded} | survey.marked_kept(policy)
         keep |= (frozenset(active) | _keys(_PIN, sizes) | survey.before_overflows) - bad
         keep |= {version.key for version in survey.needing_rebuild}
+        if direct is not None:
+            only_here = {v.key for v in survey.versions if DIRECT_KEY in v.manifest.extra}
+            keep |= direct.kept(mine) & only_here
         removed: list[str] = []
         manifests = _keys(_MANIFEST, sizes)
         for fence, step in sorted(manifests - keep):

@@ -195,7 +195,9 @@ class Worker:
 
     def _sweep(self, request: StoreSweep) -> Answer:
         policy = Retention.of_job(request.keep_last, request.keep_every, request.pins)
-        return StoreDone(self._store.sweep(policy, request.run_id, active=request.active))
+        direct = Retention(*request.direct)
+        removed = self._store.sweep(policy, request.run_id, active=request.active, direct=direct)
+        return StoreDone(removed)
 
     def _pins(self, request: StorePins) -> Answer:
         copy = upload_pins if request.upload else download_pins

@@ -93,7 +93,9 @@ class Rescue:
                 self._connections.callback(self._loop.create_task(self._keep_prefix()).cancel)
                 result = await self._save(survivors)
                 await asyncio.gather(*(_tell(one.channel, result) for one in survivors))
-                return result
+            if result.saved and self._formation.bucket is not None:
+                await self._release_prefix()
+            return result
         except TimeoutError:
             return RescueResult(False, f"nothing was saved: no progress for {RESCUE_S_MAX:g} s")
 
@@ -103,6 +105,10 @@ class Rescue:
             with suppress(FtrainError):  # the upload reports it
                 await off_loop(lambda: cast("BucketStore", self._store).remote.renew())
             await asyncio.sleep(RENEW_EVERY_S)
+
+    async def _release_prefix(self) -> None:
+        with suppress(FtrainError):  # the next job then waits for the lease to end
+            await off_loop(cast("BucketStore", self._store).remote.ownership.release)
 
     def _extend_timeout(self) -> None:
         if not self._timeout.expired():

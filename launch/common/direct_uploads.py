@@ -11,6 +11,7 @@ import msgspec
 from ftrain.checkpoint.storage.directory import explained, make_folders, replace_file
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
+from ftrain.configs.schema import CheckpointConfig
 
 BUCKET_FILE = "bucket.json"
 
@@ -30,6 +31,13 @@ class InBucket:
                 "this launch does not find them: check checkpoint.remote, or start another run "
                 "with a new --run-dir"
             )
+
+
+def direct_retention(config: CheckpointConfig) -> tuple[int, int]:
+    """``keep_last`` and ``keep_every`` for direct uploads: what the disk or the bucket keeps."""
+    last = max(config.keep_last, config.remote_keep_last)
+    every = min(filter(None, (config.keep_every, config.remote_keep_every)), default=0)
+    return last, every
 
 
 def read_in_bucket(directory: Path) -> InBucket | None:

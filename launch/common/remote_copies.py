@@ -51,6 +51,7 @@ from ftrain.comms.files.background import off_loop
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
+from ftrain.launch.common.direct_uploads import direct_retention
 from ftrain.launch.common.events import CopiedEvent, CopyFailedEvent, write_event
 from ftrain.launch.common.shared_transfer import COORDINATOR, FilesByNode, Move, Transfer, lead
 
@@ -266,7 +267,8 @@ class RemoteCopies:
     async def _sweep(self) -> None:
         """Delete older copies; where that is not allowed, the new one is there all the same."""
         keep_last, keep_every = self._config.remote_keep_last, self._config.remote_keep_every
-        sweep = StoreSweep(keep_last, keep_every, self._run_id, (), tuple(self.pins()))
+        direct = direct_retention(self._config)
+        sweep = StoreSweep(keep_last, keep_every, self._run_id, (), tuple(self.pins()), direct)
         try:
             await _ask(self._client, sweep, StoreDone)
         except FtrainError as error:

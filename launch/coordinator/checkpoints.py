@@ -24,6 +24,7 @@ from ftrain.comms.files.background import briefly
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Skip, VersionId
+from ftrain.launch.common.direct_uploads import direct_retention
 from ftrain.launch.common.events import (
     PublishedEvent,
     WarningEvent,
@@ -92,10 +93,8 @@ class CheckpointAccess:
         return self._store
 
     def move_to(self, store: DurableStore) -> None:
-        """Use the bucket from now on.  It keeps what either the disk or the bucket would have."""
-        config = self._job.config.checkpoint
-        last = max(config.keep_last, config.remote_keep_last)
-        every = min(filter(None, (config.keep_every, config.remote_keep_every)), default=0)
+        """Use another store from now on, which has the only copy of its checkpoints."""
+        last, every = direct_retention(self._job.config.checkpoint)
         self._store = store
         self.publisher.move_to(store, Retention.of_job(last, every))
 

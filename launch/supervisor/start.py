@@ -196,6 +196,11 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     if not config.fleet.directory:  # else the fleet's launch has warned
         notes = [*core_notes(settings, max(1, config.fleet.groups))]
         notes += network_warnings(config.fleet, secret_from_environment())
+        if config.spot.preemptible and not config.checkpoint.remote:
+            notes.append(
+                "the machines are preemptible, and nothing is uploaded: unless the checkpoint "
+                "directory outlives them, set checkpoint.remote"
+            )
         request = dataclasses.replace(request, notes=(*request.notes, *notes))
     require_supported_size(settings)
     virtual_device(settings, settings.nproc_per_node - 1)  # raises if there are too few GPUs
@@ -576,7 +581,7 @@ def _hosts(settings: LaunchConfig) -> int:
 async def _fetch(config: FtrainConfig, directory: RunDirectory, secret: str) -> str:
     """Take ``checkpoint.remote`` and download any newer checkpoint; returns the job's token."""
     folder = _checkpoint_dir(config, directory)
-    what = f"the download of any newer checkpoint from {place_name(config.checkpoint.remote)}"
+    what = f"{place_name(config.checkpoint.remote)} to be free, and any newer checkpoint from it"
     wait = Wait("download", what, limit=stall_limit(STALL_S))
     holder = new_holder(config, directory.path, secret, new_token())
     local = DurableStore(folder)

@@ -122,6 +122,7 @@ class StoreSweep:
     run_id: str
     active: tuple[tuple[int, int], ...]  # (fence, step) that are being uploaded
     pins: tuple[int, ...] = ()  # as in Retention
+    direct: tuple[int, int] = (1, 0)  # keep_last and keep_every of earlier direct uploads
 
 
 @dataclass(frozen=True, slots=True)

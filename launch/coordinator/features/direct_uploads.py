@@ -84,6 +84,12 @@ class DirectUploads(JobFeature):
             text += f", because node {node} does not share {self._directory}"
         job.log.announce(Notice("info", text, {}))
 
+    def end(self) -> None:
+        """Have the nodes of a job on one host write to its disk again."""
+        self.store = None
+        self._chosen = False
+        self._job.input(self._job.machine.upload_directly, None)
+
     async def _await_checks(self) -> None:
         """The agents of an earlier coordinator report before their supervisors have looked."""
         if not (self._has_bucket and is_spread(self._job.spec)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ftrain.comms.errors import FtrainError
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
+from ftrain.launch.coordinator.features.bucket_outage import BucketOutage
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.recovery.protocol.membership.effects import Handover, Obstacle, PlanHandover
@@ -24,6 +25,7 @@ class Handovers(JobFeature):
         job = self._job
         if not job.spec.config.checkpoint.enabled:
             return Obstacle("checkpoint=off saves nothing", lasting=True)
+        await job.features[BucketOutage].await_bucket()
         publishing = job.features[Publishing]
         # A generation that this request has overtaken may still be recording its fence.
         await publishing.fence_recorded()

@@ -2,6 +2,7 @@
 
 from ftrain.launch.coordinator.features.audits import Audits
 from ftrain.launch.coordinator.features.base import JobFeature
+from ftrain.launch.coordinator.features.bucket_outage import BucketOutage
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.checkpoint_timer import CheckpointTimer
 from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
@@ -55,6 +56,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     RewindCheckpoints,
     Uploads,
     DirectUploads,
+    BucketOutage,
     UploadRisk,
     CheckpointTimer,
     RequestedSaves,

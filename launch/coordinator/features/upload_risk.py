@@ -19,13 +19,15 @@ from ftrain.checkpoint.protocol.upload_risk import (
     upload_interval_s,
 )
 from ftrain.comms.files.atomic_file import write_atomically
-from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.protocol.messages import CTRL_C, Notice
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.save_messages import SaveOrder
+from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.save_requests import takes_snapshots
 from ftrain.launch.coordinator.features.uploads import Uploads
+from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 MACHINES_FILE = "machines.json"
@@ -67,9 +69,8 @@ class UploadRisk(JobFeature):
         trains = machine.phase is Phase.RUNNING and machine.counted_step < 0
         if trains:
             self.machines = replace(self.machines, trained_s=self.machines.trained_s + elapsed_s)
-        if self.machines.trained_s >= self._stored_at_s + _STORE_S:
-            self._stored_at_s = self.machines.trained_s
-            self._job.log.files.submit(partial(_store, self._path, self.machines))
+        if trains and self.machines.trained_s >= self._stored_at_s + _STORE_S:
+            self._store_history()
         if not (trains and (self._config.spot.preemptible or self.machines.losses)):
             return
         self._compare_with_notice()
@@ -78,6 +79,17 @@ class UploadRisk(JobFeature):
         if is_direct or (settings.remote_every_s is None and not settings.remote_every_steps):
             self._set_intervals()
             self._upload_early()
+
+    def on_end(self, end: EndJob) -> None:
+        """After the script's end or the user's stop, a move to other machines is no loss."""
+        by_user = self._job.machine.hard.stop_cause in (USER_STOP, CTRL_C)
+        if self._config.checkpoint.remote and (by_user or not end.exit_code):
+            self.machines = replace(self.machines, launch="")
+            self._store_history()
+
+    def _store_history(self) -> None:
+        self._stored_at_s = self.machines.trained_s
+        self._job.log.files.submit(partial(_store, self._path, self.machines))
 
     def _upload_s(self) -> float:
         """The time from a snapshot to its manifest in the bucket; 0 before the first upload."""

@@ -417,8 +417,8 @@ class Membership:
         """Ranks without snapshots have published ``version``, which counts as progress."""
         self._checkpoints.discovered(version)
 
-    def upload_directly(self, bucket: str) -> None:
-        """The nodes write all further checkpoints to the bucket, with this owner's token."""
+    def upload_directly(self, bucket: str | None) -> None:
+        """Further checkpoints go to the bucket, with this owner's token; for None, to disk."""
         self._journal.update(bucket=bucket)
 
     def measured(self, rates: MeasuredRates) -> None:

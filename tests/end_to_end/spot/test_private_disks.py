@@ -2,14 +2,17 @@
 
 import os
 import signal
+import time
 
 import pytest
 from etcd_server import EtcdCluster
 from launching import Launch, wait_for
 from metadata_server import metadata_service
+from own_host import on_host
 from spot_hosts import SpotHosts
 from tracker_servers import MlflowServer
 
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli import main
 from ftrain.recovery.node_file import read_node_files
 
@@ -143,6 +146,7 @@ def test_a_spare_a_new_node_0_and_the_survivors_last_save(spot, tracker):
     spot.lose(hosts.pop(0))
     assert [host.wait(240) for host in hosts] == [75, 75]
     assert spot.require_plain_weights() >= later
+    assert spot.store.ownership.read().state == "released"
     assert len(tracker.runs) == 1
 
 
@@ -220,3 +224,43 @@ def test_a_stop_overtakes_a_slow_upload_and_outlasts_its_grace_period(spot):
     written = [one["data"]["version"]["step"] for one in host.events("written")]
     assert written == [spot.require_plain_weights()]
     assert written[0] > 35
+
+
+@pytest.mark.parametrize("stopped", [True, False])
+def test_one_host_saves_to_its_disk_if_the_bucket_fails_at_the_end(spot, stopped):
+    spot.env["STEPS"] = "100000" if stopped else "300"
+    spot.job("spot=other", "checkpoint.remote_end_s=5")
+    host = spot.host(0)
+    spot.train(host)
+    assert main(["save", str(host.run_dir)]) == 0
+    earlier = spot.store.find().step
+    spot.is_down = True
+    reached = spot.train(host)
+    if stopped:
+        host.popen.terminate()
+    assert host.wait(400) == (75 if stopped else 0)
+    assert "first, because an upload has failed" in host.shown
+    saved = DurableStore(host.run_dir / "checkpoints").find().step
+    assert saved > reached
+
+    spot.is_down = False
+    env = spot.env | {"STEPS": str(saved + 5)}
+    options = f"checkpoint.remote={spot.uri}", "spot=other", "checkpoint.keep_last=9"
+    with Launch(host.folder, *options, env=env, prefix=on_host(host.folder.name)) as again:
+        assert again.wait() == 0
+    assert restored_step(spot, again) == saved
+    assert spot.require_plain_weights() == saved + 5
+    assert {earlier, saved} < {one.step for one in spot.store.versions()}
+
+
+def test_stopping_hosts_wait_for_the_bucket(spot):
+    spot.job("--nnodes=2", "spot=other")
+    hosts = [spot.host(node) for node in range(2)]
+    reached = spot.train(hosts[0])
+    spot.is_down = True
+    hosts[0].popen.terminate()
+    wait_for(lambda: "the newest state is only in memory" in hosts[0].shown, 120)
+    time.sleep(90)  # longer than a handover's attempts take
+    spot.is_down = False
+    assert [host.wait() for host in hosts] == [75, 75]
+    assert spot.require_plain_weights() > reached

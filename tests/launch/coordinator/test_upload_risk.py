@@ -19,6 +19,7 @@ from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.upload_risk import UploadRisk
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.observations import Observations
+from ftrain.recovery.protocol.membership.effects import EndJob
 
 HOUR = 3600
 
@@ -75,6 +76,20 @@ def test_only_a_run_that_has_lost_its_disks_uploads_more_often(tmp_path, same_di
     assert risk.machines == Machines("2", 300, 0 if same_disk else 1)
     assert copies.follow_checkpoints.called != same_disk
     assert job.features[JobInterval].every_s == (300 if same_disk else 60)
+
+
+@pytest.mark.parametrize(
+    ("code", "cause", "losses"),
+    [(0, "", 0), (75, "ftrain stop", 0), (75, "Ctrl-C", 0), (75, "SIGTERM", 1), (1, "", 1)],
+)
+def test_a_move_after_the_end_or_the_users_stop_is_no_loss(tmp_path, code, cause, losses):
+    job = job_with_bucket(tmp_path)
+    risk = UploadRisk(job)
+    risk.look(100)
+    job.change(stop_cause=cause)
+    risk.on_end(EndJob(code, ""))
+    job.launch = "2"
+    assert UploadRisk(job).machines.losses == losses
 
 
 def test_preemptible_machines_upload_after_a_minute_and_then_by_the_measured_cost(tmp_path):

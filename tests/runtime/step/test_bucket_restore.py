@@ -6,11 +6,13 @@ from dataclasses import replace
 import pytest
 import torch
 from s3_server import Traffic, gateway
+from small_versions import save
 from test_file_restore import STATE_BYTES, VERSION, held, image, restored, stored_bytes, write
 
 from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.formats.image import ImageReader, small_image
 from ftrain.checkpoint.remote.bucket import BucketStore
+from ftrain.checkpoint.remote.common_history import EXCHANGED_NAME
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
@@ -19,6 +21,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.striping import Writers
 from ftrain.comms.errors import CorruptionError, IncompleteError, StateError, StoreUnreachableError
 from ftrain.runtime.base.failures import can_pass
@@ -164,3 +167,20 @@ def test_an_outage_is_waited_for_and_is_no_damage(bucket, open_bucket):
     with pytest.raises(StoreUnreachableError) as raised:
         restored(version, 0, 1, 1)
     assert can_pass(raised.value)
+
+
+def test_the_sweep_of_copies_keeps_the_direct_uploads_that_a_disk_would_have_kept(bucket):
+    for step in (1, 2, 3, 4):
+        save(bucket, 1, step)
+    bucket.remote.sweep(Retention(1), "run", direct=Retention(3))
+    assert [one.step for one in bucket.versions()] == [4, 3, 2]
+
+
+def test_the_disk_can_continue_the_history_without_the_bucket(bucket, tmp_path):
+    bucket.begin_fence(2, "run", VERSION)
+    expected = bucket.remote.fence_files()
+    bucket.remote = None
+    local = DurableStore(tmp_path)
+    bucket.copy_history(local)
+    assert local.fence_files() == expected
+    assert {*(tmp_path / EXCHANGED_NAME).read_text().split()} == {one.xxh3 for one in expected}

@@ -12,7 +12,7 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.protocol.messages import Share, VersionId
@@ -65,7 +65,8 @@ def save(
         version = VersionId(fence, step)
         identity = ImageIdentity("run", TOPOLOGY, version, rank, world_size, 0, os.getpid())
         store.write_tensors(fence, identity, plan, _views(parts), encode_tree({"state": state}))
-    return read_manifest(store.publish_written(fence, VersionId(fence, step), "run", world_size))
+    store.publish_written(fence, VersionId(fence, step), "run", world_size)
+    return store.stated(store.where((fence, step)))
 
 
 def flip(path: Path, at: int) -> None:
