@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 # A chunk is downloaded whole.  On another number of ranks a reader needs only a part of each
 # tensor, so an object's chunks are much smaller than its tensors.
-_CHUNKS_PER_SEGMENT = 16
+_CHUNKS_PER_SEGMENT = 32
 _CHUNKS_MAX = 1 << 15
 _CHUNK_BYTES_MIN = 32 << 10
 # A recovery from memory waits this long for a new listing, and then uses the previous one.

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -77,9 +78,12 @@ def start(run, folder="", remote="", *, enabled=True):
     script = check_script("train.py", module=False)
     directory = open_run_directory(Path(run), script, world_size=1, run_id="run")
     try:
-        _open_checkpoints(config, directory, "secret")
+        token = _open_checkpoints(config, directory, "secret")
     finally:
         directory.close()
+    if remote:  # as at the launch's end
+        with closing(Place(remote)) as place:
+            RemoteStore(place, token).ownership.release()
     launch = os.urandom(8).hex()
     write_job(
         JobSpec(
