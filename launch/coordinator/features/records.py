@@ -100,7 +100,7 @@ class RunRecords(JobFeature):
             text = (
                 f"ftrain: {self._client.name} gets the run's checkpoints"
                 " and records. Logs, events, caches and the script's own files stay behind,"
-                " including TensorBoard's files, the saved model and a trainer's checkpoints. So a"
+                " including TensorBoard's files, the final model and a trainer's checkpoints. So a"
                 " trainer on new machines can't load a best checkpoint from earlier ones"
             )
             job.log.announce(Notice("info", text, {}))
