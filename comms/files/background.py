@@ -112,7 +112,7 @@ class FileQueue:
 
 async def off_loop(work: Callable[..., _T], *arguments: object) -> _T:
     """The result of a blocking call, which gets a thread of its own."""
-    return await asyncio.wrap_future(_in_thread(partial(work, *arguments)))
+    return await asyncio.wrap_future(in_background(partial(work, *arguments)))
 
 
 def briefly(work: Callable[[], _T], otherwise: _T, timeout_s: float | None = None) -> _T:
@@ -121,7 +121,7 @@ def briefly(work: Callable[[], _T], otherwise: _T, timeout_s: float | None = Non
     That is also the result if no thread can be started, as when memory is short.
     """
     try:
-        future = _in_thread(work)
+        future = in_background(work)
     except RuntimeError:
         return otherwise
     try:
@@ -130,7 +130,8 @@ def briefly(work: Callable[[], _T], otherwise: _T, timeout_s: float | None = Non
         return otherwise
 
 
-def _in_thread(work: Callable[[], _T]) -> Future[_T]:
+def in_background(work: Callable[[], _T]) -> Future[_T]:
+    """Run ``work`` in a thread that, unlike an executor's, does not delay the process's exit."""
     future = Future[_T]()
     threading.Thread(target=_complete, args=(future, work), name="ftrain-io", daemon=True).start()
     return future
@@ -140,7 +141,7 @@ def _complete(future: Future[_T], work: Callable[[], _T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(work())
-        except Exception as error:  # raised again where the result is read
+        except BaseException as error:  # also a Rust panic; raised again where the result is read
             future.set_exception(error)
 
 

@@ -82,7 +82,7 @@ class PrefixLease:
     """Holds ``uri`` for the checkpoints in ``directory``; ``say`` gets lines for the user.
 
     It has a worker of its own, so that no transfer delays a renewal.  One that is ``starting`` a
-    launch is as patient with the store as a download.
+    launch has the timeouts and retries of a download.
     """
 
     def __init__(

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.wire import BAD_INPUT
@@ -159,9 +160,7 @@ class SharedNotices:
         return notices
 
     def _write(self) -> None:
-        fresh = self._path.with_suffix(".new")
-        fresh.write_bytes(msgspec.msgpack.encode(self._notices))
-        fresh.replace(self._path)
+        write_atomically(self._path, msgspec.msgpack.encode(self._notices))
 
 
 class _FleetNotices:

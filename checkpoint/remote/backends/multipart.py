@@ -17,10 +17,10 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 
 from ftrain.checkpoint.remote.backends.interface import Write
-from ftrain.checkpoint.remote.backends.timeouts import in_background
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.checkpoint.storage.files import page_buffer
+from ftrain.comms.files.background import in_background
 
 PART_BYTES = 8 << 20
 _FIRST_WINDOW = 4

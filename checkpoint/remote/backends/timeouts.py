@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from typing import TypeVar
 
+from ftrain.comms.files.background import in_background
+
 _T = TypeVar("_T")
-
-
-def in_background(action: Callable[[], _T]) -> Future[_T]:
-    """Run ``action`` in a thread that, unlike an executor's, does not delay the process's exit."""
-    future: Future[_T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(action())
-        except BaseException as error:  # the waiting thread raises it
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="ftrain-store-call", daemon=True).start()
-    return future
 
 
 def within(timeout_s: float, what: str, action: Callable[[], _T]) -> _T:

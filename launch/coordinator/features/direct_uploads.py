@@ -26,7 +26,7 @@ _POLL_S = 0.05
 
 
 class DirectUploads(JobFeature):
-    """Direct uploads begin with a generation or a handover, and last until the launch ends.
+    """Direct uploads begin with a generation or a handover.  Only ``BucketOutage`` ends them.
 
     The launch may have chosen them.  Otherwise a host without the checkpoint directory does.
 

@@ -229,6 +229,7 @@ class Failures:
         if hard.incident is None or hard.formation is None:
             return
         closed = records.close_incident(hard.incident, hard.formation, self._nodes.member_reports())
-        closed = replace(closed, timed_out_on_notice=hard.timed_out_on_notice)
-        self._journal.emit(replace(closed, timed_out=hard.timed_out_at >= 0))
+        timed_out = hard.timed_out_at >= 0
+        closed = replace(closed, timed_out=timed_out, timed_out_on_notice=hard.timed_out_on_notice)
+        self._journal.emit(closed)
         self._journal.update(incident=None, timed_out_at=-1, timed_out_on_notice=False)
