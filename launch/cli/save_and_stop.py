@@ -90,9 +90,9 @@ def _exchanges(action: Action, run_dir: Path) -> list[_Exchange]:
         launches = [one for one in fleets if action == "stop" and fleet_coordinator_up(one)]
         if groups or launches:
             return [_Exchange(one, request, f"{one.name}: ") for one in (*groups, *launches)]
-        if not (fleets or (run_dir / "state").is_dir()):
-            read_run_record(run_dir)  # raises an error that says what the path is instead
         if time.monotonic() > deadline_s:
+            if not (fleets or (run_dir / "state").is_dir()):
+                read_run_record(run_dir)  # raises an error that says what the path is instead
             raise RunDirectoryError(
                 f"no job runs in {run_dir}, or none of its hosts reports there: see"
                 f" `ftrain status {run_dir}`. Cancel a queued job with its scheduler"

@@ -53,6 +53,12 @@ def test_a_launch_that_does_not_answer_is_a_timeout(tmp_path, capsys):
     assert "has not answered" in capsys.readouterr().err
 
 
+def test_a_launch_whose_first_file_comes_late_is_found(tmp_path, monkeypatch):
+    looks = iter([False, True])
+    monkeypatch.setattr(save_and_stop, "_is_running", lambda directory: next(looks))
+    assert len(save_and_stop._exchanges("stop", tmp_path)) == 1
+
+
 @pytest.mark.slow
 def test_a_stop_reaches_each_host_that_waits_for_the_others(tmp_path, monkeypatch):
     monkeypatch.setattr(save_and_stop, "_EXIT_S", 2.0)
