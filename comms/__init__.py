@@ -22,6 +22,7 @@ Shared by all packages:
 - ``generated.py``: finds the time stamps and job ids in names and commands.
 - ``job.py``: ``job.json``, which the supervisor writes for the processes that it starts.
 - ``clock.py``: a clock that tests can replace.
+- ``timers.py``: periodic timers that share their wake-ups.
 - ``monitoring/``: the event log, and the shared memory through which ranks are observed.
 - ``files/``: atomic writes, background file I/O and other file utilities.
 - ``host/``: this host's memory, processes and system calls.

@@ -17,6 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from ftrain.comms.host.kernel_files import read_bytes
 from ftrain.comms.monitoring.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import (
     QuietRank,
@@ -324,10 +325,10 @@ class _Watched:
         """CPU time and I/O of the rank's child processes, such as DataLoader workers."""
         cpu_ns = io_bytes = 0
         with suppress(OSError):
-            for child in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split():
+            for child in map(int, read_bytes(f"/proc/{self.pid}/task/{self.pid}/children").split()):
                 with suppress(OSError):  # it has ended
-                    cpu_ns += _stat(Path(f"/proc/{child}/stat").read_bytes())[1]
-                    io_bytes += _io_bytes(Path(f"/proc/{child}/io").read_bytes())
+                    cpu_ns += _stat(read_bytes(f"/proc/{child}/stat"))[1]
+                    io_bytes += _io_bytes(read_bytes(f"/proc/{child}/io"))
         return cpu_ns, io_bytes
 
     def _vitals(self) -> _Vitals:

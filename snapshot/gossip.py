@@ -19,6 +19,7 @@ from ftrain.comms.driver import Driver
 from ftrain.comms.errors import AuthenticationError, FtrainError, RemoteProtocolError
 from ftrain.comms.protocol.messages import Sealed, SealedSeen, VersionId
 from ftrain.comms.protocol.ready import Address
+from ftrain.comms.timers import Ticker
 from ftrain.comms.transport.channel import Identity, connect
 from ftrain.snapshot.protocol import protection
 from ftrain.snapshot.protocol.messages import Peer, SetGroup, Standing, Whereabouts
@@ -28,6 +29,7 @@ from ftrain.snapshot.protocol.topology import Neighbours, tree_of
 from ftrain.snapshot.store import SlotStore
 
 TICK_S = 0.05
+_IDLE_TICKS = 20  # between two ticks while no snapshot is on its way to a commit
 _REPEAT_STANDING_TICKS = 4  # one that has changed is sent with the next tick
 _QUEUED_VERSIONS_MAX = 8
 _HEARD_MAX = 8  # versions whose records from other nodes are kept for comparison
@@ -87,6 +89,7 @@ class Gossip:
         self._warned_of_smalls = False
         self._warned_of_epoch = 0  # in which collectives disagreed
         self._ticking: asyncio.Task[None] | None = None
+        self._ticker = Ticker(TICK_S)
 
     def set_group(self, group: SetGroup) -> None:
         """Another membership, or a peer's new address."""
@@ -112,10 +115,16 @@ class Gossip:
                 self._links[node] = self._link(peer)
         if self._peers and self._ticking is None:
             self._ticking = asyncio.get_running_loop().create_task(self._tick())
+        self._ticker.hurry()
         self._driver.pump()
+
+    def hurry(self) -> None:
+        """A local rank has sealed a snapshot, so the others may soon need this node's standing."""
+        self._ticker.hurry()
 
     def sealed(self, version: VersionId) -> None:
         """``version`` is complete on this node."""
+        self._ticker.hurry()
         if version in self._announced:
             return
         self._announced.add(version)
@@ -192,6 +201,7 @@ class Gossip:
                 if self._agrees(message):
                     self._driver.receive(message)
         elif isinstance(message, SealedSeen | SideVote | VotesSeen):
+            self._ticker.hurry()
             self._driver.receive(message)
         elif isinstance(message, protection.MESSAGES):
             self._on_parity(message)
@@ -267,7 +277,8 @@ class Gossip:
 
     async def _tick(self) -> None:
         for ticks in count(1):
-            await asyncio.sleep(TICK_S)
+            is_idle = not self._peers or (self._commit.is_settled and not self._behind())
+            await self._ticker.wait(_IDLE_TICKS if is_idle else 1)
             if self._peers:
                 self._driver.tick()
                 if self._behind():

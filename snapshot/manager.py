@@ -547,6 +547,7 @@ class Manager:
     # ------------------------------------------------------------ captures and commit
 
     def _image_sealed(self, version: VersionId) -> None:
+        self._gossip.hurry()
         custody = self._store.custody
         if version.epoch == custody.epoch and custody.complete(version):
             self._gossip.sealed(version)

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from ftrain.comms.driver import Driver
 from ftrain.comms.protocol.ready import Address
+from ftrain.comms.timers import aligned_delay_s
 from ftrain.snapshot.protocol.messages import SetGroup
 from ftrain.snapshot.protocol.schedule import Schedule, Scheduler, ScheduleStatus, Wish
 
@@ -96,7 +97,7 @@ class Scheduling:
             self._tick()
 
     def _tick(self) -> None:
-        self._ticking = asyncio.get_running_loop().call_later(_TICK_S, self._tick)
+        self._ticking = asyncio.get_running_loop().call_later(aligned_delay_s(_TICK_S), self._tick)
         self._driver.tick()
 
     def _send(self, address: Address, message: object) -> None:

@@ -5,7 +5,6 @@ Taking pages from the kernel and clearing them would otherwise delay the spare's
 
 from __future__ import annotations
 
-import asyncio
 import os
 import threading
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.files.background import FileQueue, off_loop
 from ftrain.comms.files.handoff import SPARE_POLL_S, Handoff
 from ftrain.comms.host.syscalls import memfd_create
+from ftrain.comms.timers import sleep_aligned
 from ftrain.snapshot.memory import Budget, allocate, map_fd, populate
 
 _SIZES = "slot-sizes"
@@ -44,7 +44,7 @@ class SpareSlots:
     async def prepare_while_idle(self) -> None:
         """Follow the announced sizes until :meth:`stop`."""
         while self._handoff is not None and self._idle:
-            await asyncio.sleep(SPARE_POLL_S)
+            await sleep_aligned(SPARE_POLL_S)
             await off_loop(self.prepare)
 
     def prepare(self) -> None:

@@ -77,6 +77,12 @@ class VersionCommit:
         """Epoch of the present group; 0 before the first."""
         return self._epoch
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether a tick has nothing to repeat."""
+        has_voted = self._tree is None or self._tree.is_settled
+        return has_voted and not (self._waits() or any(self._unseen.values()))
+
     def droppable(self, version: VersionId) -> bool:
         """Whether ``version`` is needed no more: it is older than the newest committed one."""
         return self._newest is not None and version < self._newest

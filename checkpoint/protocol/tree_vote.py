@@ -89,6 +89,11 @@ class TreeVote:
         """Whether every other node of the tree is known to have voted for ``version``."""
         return not self._missing(version)
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether no vote of this node is open, so that a tick has nothing to repeat."""
+        return all(version <= self._newest for version in self._mine)
+
     def tick(self) -> None:
         """One unit of logical time has passed: ask again for what is missing."""
         self._ticks += 1

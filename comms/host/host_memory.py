@@ -63,7 +63,7 @@ def may_have_hidden_limit(root: Path = Path("/")) -> bool:
     """
     is_container = (root / "sys/fs/cgroup/memory.max").exists()  # the real root has no such file
     directories = cgroup_directories(root, "memory")
-    limits = (_number(directory / name) for directory in directories for name, _ in _LIMITS)
+    limits = (_number(directory, name) for directory in directories for name, _ in _LIMITS)
     return is_container and all(limit is None for limit in limits)
 
 
@@ -90,17 +90,17 @@ def _reserved_bytes(host: Counter[str], nodes: MemoryNodes) -> int:
 
 def _cgroup_bounds(directory: Path, *, is_own: bool) -> list[HostMemory]:
     """What each limit of a cgroup leaves.  Pages on a GPU's node count against them too."""
-    limits = [(_number(directory / limit), usage) for limit, usage in _LIMITS]
+    limits = [(_number(directory, limit), usage) for limit, usage in _LIMITS]
     if not is_own and all(limit is None for limit, _ in limits):
         return []  # memory.stat is slow to read near the top of the tree
-    stat = keyed_numbers(directory / "memory.stat")
+    stat = keyed_numbers(f"{directory}/memory.stat")
     # With cgroup v1, this shows a container the limits above its own cgroup.
     limits.append((stat.get("hierarchical_memory_limit"), "memory.usage_in_bytes"))
     bounds = []
     for limit, usage_file in limits:
         if limit is None or limit >= _UNLIMITED_BYTES:
             continue
-        if (usage := _number(directory / usage_file)) is not None:
+        if (usage := _number(directory, usage_file)) is not None:
             bounds.append(HostMemory(limit, limit - max(0, usage - _reclaimable_bytes(stat))))
     return bounds
 
@@ -115,7 +115,7 @@ def _reclaimable_bytes(stat: Counter[str]) -> int:
     return sum(stat[f"total_{key}"] or stat[key] for key in keys)
 
 
-def _number(path: Path) -> int | None:
+def _number(directory: Path, name: str) -> int | None:
     """None if the file is not there, or says that there is no limit."""
-    text = read_text(path).strip()
+    text = read_text(f"{directory}/{name}").strip()
     return int(text) if text.isdecimal() and int(text) < _UNLIMITED_BYTES else None

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +19,7 @@ from pathlib import Path
 import ftrain
 from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError
-from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, read_text
+from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, read_bytes, read_text
 
 # What an OSError says when this process, or the system, has no descriptor left.
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
@@ -116,7 +116,7 @@ def scheduler_times_s(pid: int) -> dict[int, tuple[float, float]]:
 def stat_fields(pid: int | str) -> list[str]:
     """Fields of ``/proc/<pid>/stat`` after the name: state, parent, etc.  Raises OSError."""
     # The name in brackets may hold any bytes.
-    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
+    return read_bytes(f"/proc/{pid}/stat").rpartition(b")")[2].decode().split()
 
 
 def start_ticks(pid: int) -> int:
@@ -217,16 +217,24 @@ class OomKills:
 
 def oom_kills(root: Path = Path("/")) -> OomKills:
     """The present counts, to be compared with earlier ones."""
-    own: int | None = None
+    counts = list(_cgroup_oom_kills(root))
     host = keyed_numbers(root / "proc/vmstat")["oom_kill"]
+    return OomKills(counts[0] if counts else 0, max([host, *counts]))
+
+
+def own_oom_kills(root: Path = Path("/")) -> int:
+    """``oom_kills().own``, which takes far fewer files to read."""
+    return next(_cgroup_oom_kills(root), 0)
+
+
+def _cgroup_oom_kills(root: Path) -> Iterator[int]:
+    """The counts of this process's cgroup and of those around it."""
     for directory in cgroup_directories(root, "memory"):
         for name in ("memory.events", "memory.oom_control"):
-            counts = keyed_numbers(directory / name)
+            counts = keyed_numbers(f"{directory}/{name}")
             # A cgroup without the memory controller has no count, and belongs to the next one's.
-            if own is None and "oom_kill" in counts:
-                own = counts["oom_kill"]
-            host = max(host, counts["oom_kill"])
-    return OomKills(own or 0, host)
+            if "oom_kill" in counts:
+                yield counts["oom_kill"]
 
 
 def oom_kills_all(root: Path = Path("/")) -> bool:

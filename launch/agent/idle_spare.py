@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.handoff import SPARE_POLL_S, run_handoff
+from ftrain.comms.timers import sleep_aligned
 from ftrain.configs.schema import FtrainConfig
 from ftrain.runtime.extensions.fast_restart.cache.places import announced_results
 from ftrain.runtime.extensions.fast_restart.compiler.files import (
@@ -35,4 +36,4 @@ async def fetch_while_idle(config: FtrainConfig, has_had_ranks: Callable[[], boo
     await asyncio.sleep(SPARE_POLL_S)
     while not has_had_ranks():
         await off_loop(fetch)
-        await asyncio.sleep(SPARE_POLL_S)
+        await sleep_aligned(SPARE_POLL_S)

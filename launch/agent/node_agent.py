@@ -22,8 +22,9 @@ from ftrain.comms.files.background import FileQueue
 from ftrain.comms.host.host_memory import host_memory
 from ftrain.comms.host.process import STOP_SIGNALS, allow_many_descriptors, die_with_parent
 from ftrain.comms.job import JobSpec, is_current, job_file_name, read_job
-from ftrain.comms.protocol.messages import HardwareFinding
+from ftrain.comms.protocol.messages import Directive, HardwareFinding
 from ftrain.comms.protocol.pacing import report_interval_s
+from ftrain.comms.timers import Ticker
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.agent.hardware import HardwareMonitor, open_sources
@@ -57,11 +58,14 @@ from ftrain.recovery.protocol.membership.effects import (
     ReleaseRanks,
     UpdatePeers,
 )
-from ftrain.recovery.protocol.membership.node import NodeMember
+from ftrain.recovery.protocol.membership.node import REPORT_EVERY_TICKS, NodeMember
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
 from ftrain.recovery.protocol.membership.roster import AT_REST
 
 TICK_S = 0.1
+# A steady node looks at its ranks' progress only for the reports that renew its lease.
+_CALM_S = 2.0  # after the last order or message
+_STEP_S_MIN = 0.25  # with shorter steps, its reports would be several steps behind
 _STOP_RANKS_S = 10.0  # then the last save begins although ranks are left
 
 
@@ -74,19 +78,21 @@ class Agent:
         self._incarnation = incarnation
         self._rescue_text = ""
         self._machine = _member(job, node, incarnation)
+        self._ticker = Ticker(TICK_S)
+        self._calm_from_s = 0.0
         self._coordinator = CoordinatorClient(
             job,
             node,
             incarnation,
             report=lambda: self._machine.report,
-            on_directive=lambda directive: self._driver.receive(directive),
+            on_directive=self._obey,
             on_store=lambda order: self._ranks.stores.order(order),
         )
         self._driver: Driver[None] = Driver(
             self._machine,
             persist=lambda _: None,
             send=lambda _, report: self._send(report),
-            perform=lambda effect: self._effects[type(effect)](effect),
+            perform=self._perform,
         )
         self._loop = asyncio.get_running_loop()
         self._reaper = Reaper(
@@ -105,6 +111,7 @@ class Agent:
             on_change=self._write_node_file,
             on_usage_error=lambda why: self._fail(UsageError(why)),
             on_no_manager=self._no_manager,
+            on_message=self._hurry,
         )
         self._ranks: RankRunner = RankRunner(
             job,
@@ -243,19 +250,45 @@ class Agent:
 
     async def _tick(self) -> None:
         copies = CopyTimes()
+        batch = 1
         while True:
-            await asyncio.sleep(TICK_S)
+            await self._ticker.wait(batch)
             self._ranks.report_progress()
             self._ranks.check_manager()
             running = self._ranks.group if self._ranks.running else None
             self._machine.transferring(self._snapshots.transfers.sample(running, self._loop.time()))
-            self._driver.tick()
+            before = batch
+            batch = REPORT_EVERY_TICKS if self._is_calm() else 1
+            # A report is due both before and after a long pause, or the lease could run short.
+            for _ in range(max(before, batch)):
+                self._machine.tick()
+            self._driver.pump()
             self._follow_hardware()
             if (group := self._ranks.group) is not None:
                 pages = [rank.page for rank in group.ranks]
                 group.assume(self._coordinator.mtbf)
                 copies.follow(group.formation)
                 copies.publish(self._machine.report, pages, self._snapshots.replicated)
+
+    def _is_calm(self) -> bool:
+        if not self._machine.is_steady or self._loop.time() < self._calm_from_s:
+            return False
+        report = self._machine.report
+        has_long_steps = (report.step_s or report.counted_step_s) >= _STEP_S_MIN
+        return self._machine.is_spare or (has_long_steps and not self._ranks.monitor.stalled)
+
+    def _hurry(self) -> None:
+        """Something has happened, so look at the ranks in every tick for a while."""
+        self._calm_from_s = self._loop.time() + _CALM_S
+        self._ticker.hurry()
+
+    def _obey(self, directive: Directive) -> None:
+        self._hurry()
+        self._driver.receive(directive)
+
+    def _perform(self, effect: object) -> None:
+        self._hurry()
+        self._effects[type(effect)](effect)
 
     def _send(self, report: object) -> None:
         self._coordinator.send(report)

@@ -22,6 +22,7 @@ from ftrain.comms.protocol.messages import (
     StandbyState,
     WarmState,
 )
+from ftrain.comms.timers import sleep_aligned
 from ftrain.comms.transport.local import close_all
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.fork_server_client import ForkServerClient
@@ -157,6 +158,7 @@ class RankRunner:
             self.fork_server, reaper, self._error_files, self._standby_is, self._notify
         )
         self.group: RankGroup | None = None
+        self._has_group = asyncio.Event()
         self._killing = False
         self._exits = SlowExits(
             machine,
@@ -230,6 +232,7 @@ class RankRunner:
         if self.group is not None and self.group.epoch == formation.epoch - 1:
             group.noticed_ns = self._failed_ns
         self.group, self._killing, self._failed_ns = group, False, 0
+        self._has_group.set()
         self._reaper.forget_strays()
         if formation.in_place and before is not None:
             self._adopt(group, before)
@@ -691,8 +694,9 @@ class RankRunner:
 
     async def detect_hangs(self) -> None:
         """Report the failures that the rank monitor finds, until cancelled."""
+        await self._has_group.wait()
         while True:
-            await asyncio.sleep(self._job.config.detection.poll_s)
+            await sleep_aligned(self._job.config.detection.poll_s)
             if self.group is not None:
                 self._notice_slow_exits(self.group)
             if self.running:

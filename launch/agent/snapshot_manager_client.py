@@ -17,6 +17,7 @@ from ftrain.comms.files.handoff import launch_handoff
 from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, MemoryLevel
+from ftrain.comms.timers import aligned_delay_s
 from ftrain.comms.transport.local import abstract_name
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.agent.helper_process import HelperProcess
@@ -168,7 +169,7 @@ class SnapshotManagerClient:
         elif isinstance(message, SetupRefused):
             self._refused(message)
         elif isinstance(message, Pong):
-            self._timeouts.begin("ping", _PING_S, self._ping)
+            self._timeouts.begin("ping", aligned_delay_s(_PING_S), self._ping)
         elif not isinstance(message, Hold):
             self._on_message(message)
 

@@ -56,6 +56,7 @@ class NodeSnapshots:
         on_change: the manager process started or exited.
         on_usage_error: the manager cannot work with this configuration.
         on_no_manager: the manager can't start, and why.
+        on_message: the manager has reported something, such as a commit.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class NodeSnapshots:
         on_change: Callable[[], None],
         on_usage_error: Callable[[str], None],
         on_no_manager: Callable[[str], None] = lambda why: None,
+        on_message: Callable[[], None] = lambda: None,
     ) -> None:
         self._job = job
         self._node = machine.report.node
@@ -80,6 +82,7 @@ class NodeSnapshots:
         self._reaper = reaper
         self._on_change = on_change
         self._on_no_manager = on_no_manager
+        self._on_message = on_message
         self.no_manager = ""  # why it was given up
         self._loop = asyncio.get_running_loop()
         self._ranks_running = ranks_running
@@ -204,6 +207,7 @@ class NodeSnapshots:
         self._on_no_manager(why)
 
     def _from_manager(self, message: Any) -> None:
+        self._on_message()
         if isinstance(message, smp.Flushed | smp.FlushRefused):
             self.transfers.write = None
         if isinstance(message, smp.Committed):

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
+from ftrain.comms.timers import aligned_delay_s
 from ftrain.comms.transport.channel import Identity, connect
 from ftrain.recovery.protocol.membership.node import NodeMember
 
@@ -49,7 +50,7 @@ class SourceProbe:
         """Probe until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_EVERY_S):
+                async with asyncio.timeout(aligned_delay_s(_EVERY_S)):
                     await self._due.wait()
             self._due.clear()
             before = self._machine.report.unreachable

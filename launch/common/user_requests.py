@@ -101,6 +101,7 @@ class Inbox:
             if not self._has_folder:
                 self._folder.mkdir(exist_ok=True)
                 self._has_folder = True
-            return [path for path in self._folder.iterdir() if path.suffix == ".request"]
+            names = os.listdir(self._folder)
+            return [self._folder / name for name in names if name.endswith(".request")]
         except OSError:
             return []

@@ -21,6 +21,7 @@ from ftrain.comms.files.background import BRIEF_S
 from ftrain.comms.files.run_files import make_run_directory
 from ftrain.comms.host.process import start_ticks
 from ftrain.comms.protocol.waits import Wait
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.common.events import WaitData, WaitEvent
 from ftrain.launch.common.formatting import age_text, size_text
 from ftrain.launch.common.host_names import host_name, node_text
@@ -28,6 +29,7 @@ from ftrain.launch.common.status_file import Presence, StatusFile, read_status_f
 from ftrain.recovery.protocol.membership.roster import name_some
 
 POLL_S = 0.25
+_STEADY_POLL_S = 0.5  # while the job only trains
 _HOSTS_OWN = {"rendezvous", "coordinator"}  # waits of single hosts
 _QUIET_S, _ROUTINE_QUIET_S = 2.0, 10.0  # shorter waits are not reported
 _CHANGE_S = 5.0  # between two reports of a wait whose subject changes
@@ -101,11 +103,13 @@ class WaitTracker:
                 one.reported = data
                 self._send(data, now_s)
 
-    async def follow(self, waits: Callable[[], Iterable[Wait]]) -> None:
+    async def follow(
+        self, waits: Callable[[], Iterable[Wait]], is_steady: Callable[[], bool] = lambda: False
+    ) -> None:
         """Call :meth:`update` a few times a second, until cancelled."""
         while True:
             self.update(waits())
-            await asyncio.sleep(POLL_S)
+            await sleep_aligned(_STEADY_POLL_S if is_steady() else POLL_S)
 
     @asynccontextmanager
     async def during(self, wait: Wait) -> AsyncIterator[None]:

@@ -35,6 +35,7 @@ from ftrain.comms.protocol.messages import (
     StopRequest,
 )
 from ftrain.comms.protocol.pacing import batch_interval_s
+from ftrain.comms.timers import Ticker
 from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.events import EVENTS_FILE, LaunchEvent, parse_event
@@ -44,7 +45,7 @@ from ftrain.launch.common.save_messages import SaveRequest
 from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
-from ftrain.launch.coordinator.features.base import Features
+from ftrain.launch.coordinator.features.base import Features, JobFeature
 from ftrain.launch.coordinator.features.standard import FEATURES
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.job_log import JobLog
@@ -62,6 +63,9 @@ from ftrain.recovery.protocol.membership.transitions import Phase
 
 # At Python's default of 700, scanning a large job's reports for garbage costs most of the time.
 _GC_ALLOCATIONS = 100_000
+# While the job only trains, the machine gets its ticks in batches of up to a tenth of a lease.
+_BATCH_TICKS_MAX = 10
+_BATCHES_PER_LEASE = 10
 
 _Input = NodeReport | NodeGone | StopRequest | Preemption | Disconnected
 
@@ -87,6 +91,7 @@ class Coordinator:
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._inbox: list[_Input] = []
         self._next_batch: asyncio.TimerHandle | None = None
+        self._ticker = Ticker(TICK_S)
 
         files = FileQueue("ftrain-events")
         events_path = self.directories.run_dir / EVENTS_FILE
@@ -167,7 +172,7 @@ class Coordinator:
 
     def input(self, call: Callable[..., object], *arguments: object) -> None:
         """Give the machine an input.  All inputs go through here."""
-        for feature in self.features:
+        for feature in self.features.having(JobFeature.before_input):
             feature.before_input()
         try:
             call(*arguments)
@@ -175,21 +180,30 @@ class Coordinator:
         except (OSError, FtrainError) as error:
             self._fail(error)
             return
-        for feature in self.features:
+        for feature in self.features.having(JobFeature.after_input):
             feature.after_input()
         if self.machine.phase is not self._phase:
             self._phase = self.machine.phase
             for feature in self.features:
                 feature.on_phase()
+        if not self.machine.is_steady:
+            self._ticker.take_due()  # they have passed before whatever this input has begun
+            self._ticker.hurry()
 
     async def _tick(self) -> None:
+        lease_ticks = round(self.spec.config.detection.node_lease_s / TICK_S)
+        batch = min(_BATCH_TICKS_MAX, lease_ticks // _BATCHES_PER_LEASE)
         while True:
-            await asyncio.sleep(TICK_S)
-            # Without a valid lease the nodes get no orders, so their timeouts must stand still.
-            if self._guard.resume():
-                for feature in self.features:
-                    feature.before_tick()
-                self.input(self._driver.tick)
+            self._pass_time(await self._ticker.wait(batch if self.machine.is_steady else 1))
+
+    def _pass_time(self, ticks: int) -> None:
+        # Without a valid lease, or while the driver holds them back, the nodes get no orders.
+        # So their timeouts must stand still.
+        if ticks and self._guard.resume():
+            for feature in self.features.having(JobFeature.before_tick):
+                feature.before_tick()
+            if not self._driver.blocked:
+                self.input(self.machine.pass_time, ticks)
 
     def _add_to_batch(self, message: _Input) -> None:
         self._inbox.append(message)
@@ -203,6 +217,8 @@ class Coordinator:
 
     def _process_batch(self) -> None:
         """Hand the machine everything that the nodes have sent since the previous batch."""
+        # The ticks that are due come first, because a report begins its node's lease anew.
+        self._pass_time(self._ticker.take_due())
         messages = self._inbox
         self._inbox = []
         self._next_batch = None
@@ -213,7 +229,7 @@ class Coordinator:
                 running = [r for r in heard if r.state is NodeState.RUNNING and not r.failures]
                 self.input(self.machine.receive_all, running)
         self.input(self.machine.receive_all, messages)
-        for feature in self.features:
+        for feature in self.features.having(JobFeature.after_batch):
             feature.after_batch()
 
     # ------------------------------------------------------------------ the machine's outputs
@@ -286,9 +302,9 @@ class Coordinator:
         # The log has to know the script's error messages before a feature quotes one.
         self.log.names.hear(report)
         self.log.steps.hear(report)
-        for feature in self.features:
+        for feature in self.features.having(JobFeature.on_report):
             feature.on_report(report)
-        for feature in self.features:
+        for feature in self.features.having(JobFeature.amend):
             report = feature.amend(report)
         self._add_to_batch(report)
 

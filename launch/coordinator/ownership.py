@@ -17,6 +17,7 @@ from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec, is_current
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.timers import sleep_aligned
 
 
 class JobOwnership:
@@ -80,5 +81,5 @@ class JobOwnership:
         """Check the claims until cancelled."""
         while True:
             checked()
-            await asyncio.sleep(CHECK_EVERY_S)
+            await sleep_aligned(CHECK_EVERY_S)
             await off_loop(lambda: self.claims.check(time.monotonic()))

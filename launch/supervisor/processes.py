@@ -21,6 +21,7 @@ from typing import IO, Any, TypeVar
 
 from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
 from ftrain.comms.host.process import STOP_SIGNALS, hold_stop_signals
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.common.cannot_start import SEE_OUTPUT, CannotStartError, crash_loop_text
 from ftrain.launch.common.children import Child, Children
 from ftrain.launch.common.console import Console
@@ -101,7 +102,7 @@ class ProcessSupervisor:
 
     async def _check_heartbeats(self) -> None:
         while True:
-            await asyncio.sleep(PERIOD_S)
+            await sleep_aligned(PERIOD_S)
             for child in self.children.kill_silent():
                 self.console.line(
                     f"ftrain: the {child.name} {child.lost}: it is being replaced", "warning"

@@ -7,6 +7,7 @@ request names passes a save on to the coordinator, and answers.
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -33,14 +34,26 @@ _NOT_JOINED = "stopped before the start; hosts that don't share this directory w
 async def user_requests(directory: Path, hosts: int = 1) -> AsyncIterator[tuple[str, UserRequest]]:
     """Yield each request with its id, again and again while its command runs."""
     inbox = Inbox(directory)
-    while True:
-        try:
-            requests = await off_loop(inbox.read)
-        except RuntimeError:  # no thread can be started now, which must not end the job
-            requests = {}
-        for item in requests.items():
-            yield item
-        await asyncio.sleep(min(max(POLL_S, hosts / _LISTINGS_PER_S_MAX), _POLL_S_MAX))
+    period_s = min(max(POLL_S, hosts / _LISTINGS_PER_S_MAX), _POLL_S_MAX)
+    closed = threading.Event()
+
+    def next_requests() -> dict[str, UserRequest]:
+        """One thread polls until there is a request, since starting one costs more than a look."""
+        while not (requests := inbox.read()) and not closed.wait(period_s):
+            pass
+        return requests
+
+    try:
+        while True:
+            try:
+                requests = await off_loop(next_requests)
+            except RuntimeError:  # no thread can be started now, which must not end the job
+                requests = {}
+            for item in requests.items():
+                yield item
+            await asyncio.sleep(period_s)
+    finally:
+        closed.set()
 
 
 def rendezvous_check(run_dir: Path, scheduled: SchedulerJob) -> Callable[[], None]:

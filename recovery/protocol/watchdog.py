@@ -416,6 +416,8 @@ class Watchdog:
 
     def _judge_gil(self, track: _Track, hang: Timeout) -> Iterator[Verdict]:
         held_ns = track.beat_frozen_ns(self._now_ns)
+        if not held_ns:
+            return
         frozen_ns, still_ns = self._gil_held_ns(track)
         asleep = self._allowed(_GIL_ASLEEP, self._extended(hang, track.sample.step))
         busy = self._extended(Timeout.of(self._config, "gil_busy_s"), track.sample.step)

@@ -26,6 +26,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import HeldParity, MemoryLevel, RoundId, VersionId
 from ftrain.comms.protocol.ready import Address
+from ftrain.comms.timers import Ticker
 from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.chunks import node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
@@ -47,6 +48,7 @@ from ftrain.snapshot.protocol.protection import Begin, Protected, Protection
 from ftrain.snapshot.store import Place, SlotStore, places_of
 
 TICK_S = 0.05
+_IDLE_TICKS = 20  # in a batch, between two rounds
 _RETRY_S = 0.05  # after a peer that is not there, or not that far
 _TRIES = 100
 _LANE_BYTES_PER_S_MIN = 50e6
@@ -151,6 +153,7 @@ class Protector:
         self._loop = asyncio.get_running_loop()
         self._thread = ThreadPoolExecutor(1, "ftrain-parity", run_in_background)
         self._ticking: asyncio.Task[None] | None = None
+        self._ticker = Ticker(TICK_S)
 
     def adopted(self) -> None:
         """What an earlier manager left is in the slots and the store: keep all of it."""
@@ -185,6 +188,7 @@ class Protector:
         if protects and self._ticking is None:
             self._ticking = self._loop.create_task(self._tick())
             self._ticking.add_done_callback(self._ticking_ended)
+        self._ticker.hurry()
         self._driver.pump()
 
     def turn_off(self) -> None:
@@ -238,6 +242,8 @@ class Protector:
         """Another manager's message."""
         if self._is_active:
             self._driver.receive(message)
+            if not self._machine.is_settled:
+                self._ticker.hurry()
 
     def close(self) -> None:
         """Stop."""
@@ -253,9 +259,14 @@ class Protector:
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(TICK_S)
-            if self._is_active:
-                self._driver.tick()
+            is_idle = self._machine.is_settled or not self._is_active
+            ticks = await self._ticker.wait(_IDLE_TICKS if is_idle else 1)
+            if not self._is_active:
+                continue
+            # The rest of a batch is not time in which a new round has waited.
+            for _ in range(ticks if self._machine.is_settled else 1):
+                self._machine.tick()
+            self._driver.pump()
 
     def _ticking_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -273,6 +284,7 @@ class Protector:
             self._on_protected(effect.version)
 
     def _begin(self, begin: Begin) -> None:
+        self._ticker.hurry()
         self._on_begun()
         self._give_up_job()
         self._drop(self._keeping.begin(begin.round, begin.version, begin.first, begin.over))

@@ -140,6 +140,12 @@ class Protection:
         """Whether this node opens the rounds."""
         return len(self._nodes) > 1 and self._me == self._nodes[0]
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the newest round is complete, so that ticks bring only the leader's reminders."""
+        is_complete = self._stage is _Stage.OVER and self._over == self._round
+        return is_complete and not self._passed_up and self._commit.is_settled
+
     def new_group(
         self, epoch: int, nodes: Sequence[int], base: VersionId | None, fan_out: int = FAN_OUT
     ) -> None:

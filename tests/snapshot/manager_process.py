@@ -53,7 +53,6 @@ if "WARM_START_PATH" in os.environ and "ftrain.snapshot.manager" not in sys.modu
     layers = sitecustomize._layers(["-m", "ftrain.snapshot.manager"])
     warm_interpreter.become([], layers, sys.orig_argv[1:])
 from ftrain.comms.host.host_memory import HostMemory
-from ftrain.comms.host.process import OomKills
 from ftrain.snapshot import manager, memory, memory_planner, memory_watch
 path = sys.argv.pop(1)
 def host():
@@ -64,7 +63,7 @@ def host_memory():
     return HostMemory(limit, max(0, limit - job - memory.held_bytes()))
 memory.host_memory = memory_planner.host_memory = host_memory
 memory.available_memory_bytes = lambda: host_memory().free_bytes
-memory_watch.oom_kills = lambda: OomKills(host()[2], host()[2])
+memory_watch.own_oom_kills = lambda: host()[2]
 memory_planner.oom_kills_all = lambda: bool(host()[3])
 raise SystemExit(manager.main())
 """

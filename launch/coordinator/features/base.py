@@ -228,15 +228,24 @@ class Features:
         self._classes = classes
         self._by_class: dict[type[JobFeature], JobFeature] = {}
         self._in_order: tuple[JobFeature, ...] = ()
+        self._by_hook: dict[Callable[..., object], tuple[JobFeature, ...]] = {}
         self.effects: dict[type, Callable[[Any], object]] = {}
         self.messages: dict[type, Callable[[int, Any], object]] = {}
 
     def build(self) -> None:
         """Build all features, and collect their handlers in ``effects`` and ``messages``."""
         self._in_order = tuple(self[kind] for kind in self._classes)
+        self._by_hook.clear()
         for feature in self._in_order:
             _add_handlers(self.effects, feature.effects())
             _add_handlers(self.messages, feature.messages())
+
+    def having(self, hook: Callable[..., object]) -> tuple[JobFeature, ...]:
+        """The features that override ``hook``, in order.  Frequent hooks skip the many others."""
+        if hook not in self._by_hook:
+            found = (one for one in self if getattr(type(one), hook.__name__) is not hook)
+            self._by_hook[hook] = tuple(found)
+        return self._by_hook[hook]
 
     def __iter__(self) -> Iterator[JobFeature]:
         return iter(self._in_order)

@@ -26,6 +26,7 @@ from ftrain.comms.protocol.messages import (
     RestoreLevel,
     VersionId,
 )
+from ftrain.comms.timers import sleep_aligned
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
@@ -39,6 +40,7 @@ from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 _LOOK_S = 0.25
+_STEADY_LOOK_S = 0.5
 _FROM_SNAPSHOTS = (RestoreLevel.MEMORY, RestoreLevel.PARITY)
 # A checkpoint is ordered for a step this many updates ahead of the ranks.
 _LEAD_UPDATES = 4
@@ -116,7 +118,7 @@ class JobLapses(JobFeature):
     async def run(self) -> None:
         """Check the tiers periodically, until cancelled."""
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await sleep_aligned(_STEADY_LOOK_S if self._machine.is_steady else _LOOK_S)
             self.look(time.monotonic())
 
     def on_direct_uploads(self, store: DurableStore) -> None:

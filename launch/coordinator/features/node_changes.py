@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from typing import Self
@@ -11,6 +10,7 @@ import msgspec
 
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.common.events import NodesData, SparesData
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
@@ -53,7 +53,7 @@ class NodeChanges(JobFeature):
         """Report until cancelled."""
         while self._machine.phase is not Phase.FINISHED:
             self.look(time.monotonic())
-            await asyncio.sleep(_POLL_S)
+            await sleep_aligned(_POLL_S)
 
     def look(self, now_s: float) -> None:
         """Report what has changed."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -11,6 +10,7 @@ from functools import partial
 from typing import Self
 
 from ftrain.comms.protocol.messages import LastStepAge, NodeReport, Notice, VersionId
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.common.events import Event, TotalStepsEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.lapses import JobLapses
@@ -98,7 +98,7 @@ class Progress(JobFeature):
         config = job.spec.config.events
         folder = str(job.directories.run_dir)
         while True:
-            await asyncio.sleep(config.progress_every_s)
+            await sleep_aligned(config.progress_every_s)
             reports = job.machine.member_reports()
             if job.machine.phase is not Phase.RUNNING or not reports:
                 continue

@@ -12,6 +12,7 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, IncompleteError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import LostStage, RestorePlan, VersionId
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
@@ -171,7 +172,7 @@ class Publishing(JobFeature):
         discover = partial(self.checkpoints.discover, self._first_fence)
         while True:
             is_local = self.checkpoints.store.is_local
-            await asyncio.sleep(_DISCOVER_EVERY_S if is_local else _DISCOVER_IN_BUCKET_EVERY_S)
+            await sleep_aligned(_DISCOVER_EVERY_S if is_local else _DISCOVER_IN_BUCKET_EVERY_S)
             if self._ranks_publish and await self._as_leader(discover):
                 job.features[LostDirectories].follow()
                 self._tell_discovered()

@@ -36,6 +36,7 @@ class RequestedSaves(JobFeature):
     def __init__(self, job: JobContext) -> None:
         super().__init__(job)
         self._open: list[_Save] = []
+        self._requested = asyncio.Event()
 
     def save_requested(self, request: SaveRequest, reply: Callable[[SaveAnswer], None]) -> None:
         """Open a request.  Those that come together share one checkpoint."""
@@ -43,12 +44,16 @@ class RequestedSaves(JobFeature):
             text = f"ftrain: a checkpoint is requested ({request.cause})"
             self._job.log.announce(Notice("info", text, {}))
         self._open.append(_Save(request, reply))
+        self._requested.set()
 
     async def run(self) -> None:
         """Follow the requests until cancelled."""
         while True:
+            await self._requested.wait()
             await asyncio.sleep(_POLL_S)
             self.follow()
+            if not self._open:
+                self._requested.clear()
 
     def follow(self) -> None:
         """Take the next step of each request, and answer if there is news."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.coordinator.features.base import JobFeature
 
 _POLL_S = 0.5
@@ -25,7 +25,7 @@ async def report_stalls(job: JobSpec, queue: FileQueue, announce: Callable[[Noti
     """Watch a queue of writes to the run directory, until cancelled."""
     longest_s = 0.0
     while True:
-        await asyncio.sleep(_POLL_S)
+        await sleep_aligned(_POLL_S)
         delay_s = queue.delay_s
         if delay_s > job.config.detection.node_lease_s:
             if not longest_s:

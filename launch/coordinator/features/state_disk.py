@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 from ftrain.comms.files.background import briefly
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 
 _RETRY_S = 1.0
@@ -23,7 +23,7 @@ class StateDisk(JobFeature):
         """Retry until cancelled."""
         job = self._job
         while True:
-            await asyncio.sleep(_RETRY_S)
+            await sleep_aligned(_RETRY_S)
             job.state.observed.retry()
             unsaved = self._failing or job.state.recovery.problem
             if unsaved and not job.state_writes.delay_s:

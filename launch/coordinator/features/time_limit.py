@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import statistics
 import time
@@ -14,6 +13,7 @@ from ftrain._compat.coordinator import SummaryObservations
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.common.events import Event, WrittenData, WrittenEvent
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.slurm import Allocation
@@ -116,7 +116,7 @@ class TimeLimit(JobFeature):
         """Check Slurm's time limit periodically, until the job has ended."""
         while self._allocation.job_id and self._machine.hard.ended < 0:
             await self.check(time.time())
-            await asyncio.sleep(_CHECK_EVERY_S)
+            await sleep_aligned(_CHECK_EVERY_S)
 
     async def check(self, now_s: float) -> None:
         """Do what is due at this Unix time."""

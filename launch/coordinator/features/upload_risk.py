@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -20,6 +19,7 @@ from ftrain.checkpoint.protocol.upload_risk import (
 )
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.protocol.messages import CTRL_C, Notice
+from ftrain.comms.timers import sleep_aligned
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.save_messages import SaveOrder
 from ftrain.launch.common.user_requests import USER_STOP
@@ -60,7 +60,7 @@ class UploadRisk(JobFeature):
         """Follow the job until cancelled."""
         while self._config.checkpoint.remote:
             began_s = time.monotonic()
-            await asyncio.sleep(_LOOK_S)
+            await sleep_aligned(_LOOK_S)
             self.look(time.monotonic() - began_s)
 
     def look(self, elapsed_s: float) -> None:

@@ -63,7 +63,7 @@ class JobWaits(JobFeature):
 
     async def run(self) -> None:
         """Report until cancelled."""
-        await self._tracker.follow(self._current)
+        await self._tracker.follow(self._current, lambda: self._machine.is_steady)
 
     def on_phase(self) -> None:
         """Report now, so that the end of a wait comes before the events that follow from it."""

@@ -175,6 +175,12 @@ class CheckpointCommit:
         self._failures = 0  # of the current checkpoint
         self._failed_writes = FailedWrites()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether a checkpoint is asked for, or under way."""
+        stages = (self.request.waits, self.awaited, self.round, self.publishing)
+        return any(stage is not None for stage in stages)
+
     def tick(self, reached: int, ranks_done: Callable[[], bool]) -> None:
         """Advance the timeouts; the ranks have come to step ``reached``."""
         if self.round is not None:

@@ -273,6 +273,19 @@ class Membership:
         return parking is not None and parking.reason is not Park.ROLLBACK
 
     @property
+    def is_steady(self) -> bool:
+        """Whether the job only trains, so that no decision is urgent that a tick could bring."""
+        hard = self.hard
+        nodes = self._nodes
+        if self._phase is not Phase.RUNNING or hard.ending or hard.incident is not None:
+            return False
+        if self._commit.is_open or self._retry.running or self._in_place.move is not None:
+            return False
+        if nodes.roster.has_lease_running_out() or nodes.any_done():
+            return False
+        return not any(report.signals or report.stall for report in nodes.roster.present())
+
+    @property
     def failed_request(self) -> str:
         """Why the last failed checkpoint has failed; "" while a request for one is still open."""
         commit = self._checkpoints.commit
@@ -309,6 +322,19 @@ class Membership:
 
     def tick(self) -> None:
         """One unit of logical time has passed."""
+        self.pass_time(1)
+
+    def pass_time(self, ticks: int) -> None:
+        """Several ticks, and then one decision.  For more than one, it should be steady."""
+        phase = self._phase
+        for _ in range(ticks):
+            self._count_tick()
+            # The others would count against nodes that have not got their new orders yet.
+            if self._phase is not phase:
+                break
+        self._advance()
+
+    def _count_tick(self) -> None:
         self._apply(self._resizing.tick(self._phase))
         self._nodes.roster.tick()
         self._retry.tick()
@@ -329,7 +355,6 @@ class Membership:
         self._apply(self._links.tick(self._phase))
         self._apply(*self._stalls.tick(self._phase))
         self._overdue.tick(self._phase, stalled=self._stalls.stalled)
-        self._advance()
 
     def receive(self, message: object) -> None:
         """A node's report, a notice of a node's end, or a stop request."""

@@ -69,6 +69,7 @@ from ftrain.recovery.protocol.membership.effects import (
     UpdatePeers,
 )
 
+REPORT_EVERY_TICKS = 5
 _WITHDRAWN_MAX = 8  # versions named in a report
 _PREPARED_KEPT = 8  # versions named in a report as written under the present fence
 _WARM_UP = (0, -1)  # in place of a standby's epoch and first rank
@@ -221,7 +222,7 @@ class NodeMember:
         local_world: int,
         host: str,
         rack: str = "",
-        report_every_ticks: int = 5,
+        report_every_ticks: int = REPORT_EVERY_TICKS,
         quiet_ticks: int = 0,
         memory_limit_bytes: int = 0,
     ) -> None:
@@ -282,6 +283,17 @@ class NodeMember:
     def leaving(self) -> bool:
         """Whether it is known that this agent will start no more ranks."""
         return self._abandoned or self._wanted.order is Order.FINISH or bool(self._report.signals)
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether the node only trains, or waits as a spare, and has no order to carry out."""
+        report = self._report
+        if self.leaving or self._flushing or report.warming or report.transfers:
+            return False
+        if self._phase in _AT_REST:
+            return self.is_spare
+        trains = self._phase is Phase.RUNNING and self._wanted.order is Order.RUN
+        return trains and not (report.failures or report.stall or report.left_loop)
 
     def sources_to_probe(self) -> list[str]:
         """The addresses of the snapshot managers that this node has to reach, until it trains.

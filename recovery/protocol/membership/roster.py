@@ -297,6 +297,11 @@ class Roster:
         """Whether one of ``nodes`` has not reported for more than ``ticks``."""
         return any(entry.silent_ticks > ticks for entry in self._select(nodes))
 
+    def has_lease_running_out(self) -> bool:
+        """Whether a node is in the second half of its lease."""
+        half = self.lease_ticks // 2
+        return any(half < entry.silent_ticks <= self.lease_ticks for entry in self._entries)
+
     def may_return(self) -> tuple[int, ...]:
         """Nodes that are silent, yet not known to be dead, and not for very long."""
         return tuple(
