@@ -2,10 +2,11 @@
 
 ::
 
-    python benchmarks/total_loss.py [--parts costs healthy points]
+    python benchmarks/total_loss.py [--parts quiet costs healthy points]
     python benchmarks/total_loss.py --parts        # only print and draw the stored results
 
-costs    Short launches measure what a step, a save, a restart and the launcher cost.
+quiet    Pairs of launches measure what a step without a save and the idle launcher cost.
+costs    Short launches measure what a save and a restart cost.
 healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
 points   Runs with real kills check two points of the curve.
 
@@ -24,9 +25,10 @@ import random
 import signal
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 
 import msgspec
 from common import (
@@ -57,8 +59,13 @@ POINTS = {MINUTE: 5, 4 * MINUTE: 3}  # the time between failures, and their numb
 TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
-QUIET_STEPS = 192  # measured without saves: their difference is a few ten-thousandths of a step
-COLLECTIVES = 300  # in a step of the second job; the first has one
+PAIRS = 4  # of launches without saves
+PAIR_SETTLING_S = 8.0
+PAIR_STEPS = 40
+PAIR_STEP_S = (
+    0.53  # no multiple of the launcher's periods, so that its work hits any part of a step
+)
+COLLECTIVES = 300  # in every second step of those; the others have one
 NODE_CORES = 64  # of the node to which the launcher's CPU time is charged, as if all were busy
 RUN_S, FAILURES = 30 * DAY, 400  # a calculated run's length; for each point, in all runs
 KILLS_APART_S = 15.0
@@ -69,12 +76,13 @@ def running(
     *overrides: str,
     dcp_every: int | None = None,
     history: FailureHistory | None = None,
-    collectives: int = 1,
+    turn: float | None = None,
 ) -> Iterator[Launch]:
     """The job after its first step: under ftrain, or with ``dcp_every`` under torchrun."""
     command = [*FTRAIN, "launch", f"--local-nodes={NODES}", "--spares=1", "--run-dir=run"]
     script = [JOB, f"--state-bytes={STATE_BYTES}", f"--step-s={STEP_S}"]
-    script.append(f"--collectives={collectives}")
+    if turn is not None:
+        script += [f"--turn={turn}", f"--step-s={PAIR_STEP_S}", f"--collectives={COLLECTIVES}"]
     if dcp_every is not None:
         command = [*TORCHRUN, "--standalone", f"--nproc-per-node={NODES}", "--max-restarts=100"]
         script.append(f"--dcp-every={dcp_every}")
@@ -102,34 +110,95 @@ def mean_step_s(launch: Launch, after_steps: int, count: int) -> float:
     return (last["t_ns"] - first["t_ns"]) / 1e9 / count
 
 
-def launcher_cpu_s(launch: Launch) -> float:
-    """The CPU time so far of all processes of the launch, except the ranks."""
+def launcher_cpu_s(launch: Launch) -> Counter[str]:
+    """The CPU time so far of all processes of the launch except the ranks, by their module."""
     ranks = {int(path.read_text()) for path in launch.run_dir.glob("rank*.pid")}
-    total_ns, processes = 0, [launch.process.pid]
+    found: Counter[str] = Counter()
+    processes = [launch.process.pid]
     while processes:
         if (process := processes.pop()) in ranks:
             continue
-        for thread in Path(f"/proc/{process}/task").iterdir():
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
-                total_ns += int((thread / "schedstat").read_text().split()[0])
-                processes += map(int, (thread / "children").read_text().split())
-    return total_ns / 1e9
-
-
-def measure_quiet(collectives: int) -> Record:
-    """The mean step without any save, and the cores that the launcher's processes use meanwhile."""
-    found = {}
-    for arm, overrides, dcp_every in (
-        ("dcp", (), 0),
-        ("ftrain", ("snapshot.every_steps=1000000",), None),
-    ):
-        with running(*overrides, dcp_every=dcp_every, collectives=collectives) as launch:
-            next_steps(launch, SETTLING_STEPS)
-            began_s, cpu_s = time.monotonic(), launcher_cpu_s(launch)
-            step_s = mean_step_s(launch, 1, QUIET_STEPS)
-            cores = (launcher_cpu_s(launch) - cpu_s) / (time.monotonic() - began_s)
-        found[arm] = {"step_s": step_s, "launcher_cores": cores}
+        with contextlib.suppress(OSError):  # it has ended
+            words = Path(f"/proc/{process}/cmdline").read_text().split("\0")
+            module = words[words.index("-m") + 1] if "-m" in words else words[0]
+            # This is clock_getcpuclockid(3).  Unlike /proc, it includes threads that have ended.
+            found[module] += time.clock_gettime(~process << 3 | 2)
+            for thread in Path(f"/proc/{process}/task").iterdir():
+                with contextlib.suppress(OSError):
+                    processes += map(int, (thread / "children").read_text().split())
     return found
+
+
+def measure_pair(turn: float) -> Record:
+    """Both systems run at once and take turns, so that the machine's changing speed hits both.
+
+    Returns each one's mean time awake in a step, by collectives, and its launcher's cores.
+    """
+    with (
+        running("snapshot.every_steps=1000000", turn=turn) as ours,
+        running(dcp_every=0, turn=0.5 - turn) as plain,
+    ):
+        launches = {"ftrain": ours, "dcp": plain}
+        time.sleep(PAIR_SETTLING_S)
+        began_ns = time.monotonic_ns()
+        before = {arm: launcher_cpu_s(launch) for arm, launch in launches.items()}
+        time.sleep(PAIR_STEPS * PAIR_STEP_S)
+        used = {arm: launcher_cpu_s(launch) - before[arm] for arm, launch in launches.items()}
+        seconds = (time.monotonic_ns() - began_ns) / 1e9
+        found: Record = {}
+        for arm, launch in launches.items():
+            found[arm] = {"cores": {name: cpu_s / seconds for name, cpu_s in used[arm].items()}}
+            records = [one for one in launch.records() if one["t_ns"] > began_ns]
+            for count in (1, COLLECTIVES):
+                steps = [one for one in records if one["collectives"] == count]
+                means = {key: fmean(one[key] for one in steps) for key in ("wall_s", "cpu_s")}
+                found[arm][str(count)] = means
+    return found
+
+
+def added_s(pairs: Sequence[Record], collectives: int, key: str) -> list[float]:
+    """What ftrain adds to a step in each pair."""
+    count = str(collectives)
+    return [pair["ftrain"][count][key] - pair["dcp"][count][key] for pair in pairs]
+
+
+def quiet_costs(pairs: Sequence[Record]) -> Record:
+    """Each system's step and launcher, by collectives, as medians of the pairs.
+
+    The wall time of many collectives varies by more than ftrain adds to them, so that part is
+    taken from the training thread's CPU time.
+    """
+    cpu_s = median(added_s(pairs, 1, "cpu_s"))
+    step_s = max(cpu_s, median(added_s(pairs, 1, "wall_s")))
+    collectives_s = max(0.0, median(added_s(pairs, COLLECTIVES, "cpu_s")) - cpu_s)
+    cores = {arm: median(sum(one[arm]["cores"].values()) for one in pairs) for arm in pairs[0]}
+    found = {}
+    for count, cost_s in ((1, step_s), (COLLECTIVES, step_s + collectives_s)):
+        plain_s = STEP_S + median(pair["dcp"][str(count)]["wall_s"] for pair in pairs)
+        found[str(count)] = {
+            "dcp": {"step_s": plain_s, "launcher_cores": cores["dcp"]},
+            "ftrain": {"step_s": plain_s + cost_s, "launcher_cores": cores["ftrain"]},
+        }
+    return found
+
+
+def report_pairs(pairs: Sequence[Record]) -> None:
+    """Print each pair's figures, and their median."""
+    rows = [
+        (
+            f"added ms, {key[:-2]}, {count} collectives",
+            [1e3 * s for s in added_s(pairs, count, key)],
+        )
+        for count in (1, COLLECTIVES)
+        for key in ("wall_s", "cpu_s")
+    ]
+    for arm in pairs[0]:
+        cores = [pair[arm]["cores"] for pair in pairs]
+        for name in sorted({name for one in cores for name in one}):
+            rows.append((f"cores, {name}", [one.get(name, 0.0) for one in cores]))
+        rows.append((f"cores, {arm} in all", [sum(one.values()) for one in cores]))
+    head = ("", "median", *(f"pair {n + 1}" for n in range(len(pairs))))
+    print_table("Without saves", head, [(name, median(each), *each) for name, each in rows])
 
 
 def kill(launch: Launch, node_lost: bool) -> float:
@@ -149,14 +218,13 @@ def mean_pause_s(launch: Launch, node_lost: bool) -> float:
     return fmean(next_steps(launch, 16) and kill(launch, node_lost) for _ in range(3))
 
 
-def measure_costs() -> Record:
+def measure_costs(quiet: Record) -> Record:
     """Each cost is the difference between the mean steps of two launches."""
 
     def step_s(*overrides: str, dcp_every: int | None = None) -> float:
         with running(*overrides, dcp_every=dcp_every) as launch:
             return mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS)
 
-    quiet = {str(count): measure_quiet(count) for count in (1, COLLECTIVES)}
     plain_s, quiet_s = (quiet["1"][arm]["step_s"] for arm in ("dcp", "ftrain"))
     often = f"snapshot.every_steps={EVERY}"
     with running(dcp_every=2 * EVERY) as launch:
@@ -291,6 +359,7 @@ def plot(curve: dict[float, tuple[float, float]], points: Sequence[Record], path
 
 def report(stored: Record) -> None:
     """Print all figures, and draw the curve."""
+    report_pairs(stored["quiet"])
     ours, dcp = jobs(stored["costs"])
     print(f"ftrain: {ours}\nDCP: {dcp}")
     for name, one in stored.get("healthy", {}).items():
@@ -315,14 +384,19 @@ def report(stored: Record) -> None:
 def main() -> None:
     """Measure the chosen parts, and report."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parts = "costs", "healthy", "points"
+    parts = "quiet", "costs", "healthy", "points"
     parser.add_argument("--parts", nargs="*", default=parts, help=" ".join(parts))
     chosen, stored = {*parser.parse_args().parts}, stored_results(NAME)
-    if not chosen.issubset(parts) or not (stored or "costs" in chosen):
-        parser.error(f"--parts takes {', '.join(parts)}, and a first run needs costs")
+    if not chosen.issubset(parts) or not (stored or chosen >= {"quiet", "costs"}):
+        parser.error(f"--parts takes {', '.join(parts)}, and a first run needs the first two")
     for part in (one for one in parts if one in chosen):
-        if part == "costs":
-            stored[part] = measure_costs()
+        if part == "quiet":
+            stored[part] = [measure_pair(n % 2 / 2) for n in range(PAIRS)]
+            if "costs" not in stored:
+                continue
+            stored["costs"]["quiet"] = quiet_costs(stored[part])
+        elif part == "costs":
+            stored[part] = measure_costs(quiet_costs(stored["quiet"]))
         ours, dcp = jobs(stored["costs"], node_cores=math.inf)  # here the ranks sleep
         if part == "healthy":
             stored[part] = measure_healthy(ours)

@@ -1,17 +1,17 @@
 """The training that total_loss.py measures.  It runs until it is ended, and resumes after a kill.
 
-The last rank records the end of each step.
+The last rank records the end of each step.  With ``--turn``, every rank records its time awake.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import json
 import os
 import shutil
 import time
-from collections.abc import Iterator
+from argparse import ArgumentParser, Namespace
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TextIO
@@ -47,39 +47,67 @@ def with_dcp(training: Training, folder: Path, every: int) -> Iterator[int]:
         yield step
 
 
-def train(training: Training, step: int, records: TextIO, collectives: int) -> None:
-    """One step, which has an all-reduce of its own."""
-    for _ in range(collectives - 1):
-        dist.all_reduce(FLAG)
+def train(training: Training, step: int, records: TextIO) -> None:
+    """One step, which has an all-reduce."""
     training.step(done=False)
     if dist.get_rank() == dist.get_world_size() - 1:
         ids = {"pid": os.getpid(), "parent": os.getppid()}
         records.write(json.dumps({"step": step, "t_ns": time.monotonic_ns(), **ids}) + "\n")
 
 
+def in_turns(training: Training, steps: Iterable[int], records: TextIO, args: Namespace) -> None:
+    """Wake at the same point of each period of ``step_s``, so that two jobs can take turns.
+
+    Every second step has only one collective.  A record covers all that the rank does from the
+    time at which it should wake until it sleeps again.
+    """
+    woke_s = 0.0
+    woke_cpu_s = 0.0
+    collectives = 0
+    for step in steps:
+        if collectives:
+            awake = {"wall_s": time.monotonic() - woke_s, "cpu_s": time.thread_time() - woke_cpu_s}
+            record = {"step": step, "t_ns": time.monotonic_ns(), "collectives": collectives}
+            records.write(json.dumps(record | awake) + "\n")
+        now_s = time.monotonic()
+        woke_s = now_s + (args.turn * args.step_s - now_s) % args.step_s
+        time.sleep(woke_s - now_s)  # stands for the GPU's work
+        woke_cpu_s = time.thread_time()
+        collectives = args.collectives if step % 2 else 1
+        for _ in range(collectives - 1):
+            dist.all_reduce(FLAG)
+        training.step(done=False)
+
+
 def main() -> None:
     """Train."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = ArgumentParser(description=__doc__)
     parser.add_argument("--state-bytes", type=int, required=True)
     parser.add_argument("--step-s", type=float, required=True)
     parser.add_argument("--dcp-every", type=int, help="default: protected by ftrain")
-    parser.add_argument("--collectives", type=int, default=1, help="in each step")
-    args = parser.parse_args(namespace=argparse.Namespace(host="sleeping"))
+    parser.add_argument("--collectives", type=int, default=1, help="with --turn")
+    parser.add_argument("--turn", type=float, help="step at this share of each period of --step-s")
+    args = parser.parse_args(namespace=Namespace(host="sleeping"))
     dist.init_process_group("gloo")
-    training, records = Training(args), Path("steps", "rank0.jsonl")
+    takes_turns = args.turn is not None
+    training = Training(Namespace(**vars(args) | {"step_s": 0.0}) if takes_turns else args)
+    records = Path("steps", f"rank{dist.get_rank() if takes_turns else 0}.jsonl")
     records.parent.mkdir(exist_ok=True)
     Path(f"rank{dist.get_rank()}.pid").write_text(str(os.getpid()))
-    with records.open("a", buffering=1) as file:
-        if args.dcp_every is not None:
-            for step in with_dcp(training, Path("dcp"), args.dcp_every):
-                train(training, step, file, args.collectives)
-        else:
-            import ftrain
+    if args.dcp_every is not None:
+        steps = with_dcp(training, Path("dcp"), args.dcp_every)
+    else:
+        import ftrain
 
-            model, optimizer = training.model, training.optimizer
-            session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**9)
-            for step, _ in session.steps():
-                train(training, step, file, args.collectives)
+        model, optimizer = training.model, training.optimizer
+        session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**9)
+        steps = (step for step, _ in session.steps())
+    with records.open("a", buffering=1) as file:
+        if takes_turns:
+            in_turns(training, steps, file, args)
+        else:
+            for step in steps:
+                train(training, step, file)
 
 
 if __name__ == "__main__":

@@ -72,6 +72,24 @@ def test_lost_messages_are_repeated_until_seen() -> None:
     assert (1, sealed(0, 4)) not in member.ready().messages
 
 
+def test_a_member_is_settled_only_when_it_has_nothing_to_repeat() -> None:
+    member = VersionCommit(me=0, resend_ticks=1)
+    member.new_group(1, [0, 1], [0, 1])
+    assert member.is_settled
+    member.sealed_here(VersionId(1, 4), sealed(0, 4))
+    assert not member.is_settled
+    member.receive(sealed(1, 4))
+    assert member.newest == VersionId(1, 4)
+    assert not member.is_settled  # the peer may have missed the announcement
+    member.receive(SealedSeen(1, 1, (VersionId(1, 4),)))
+    assert member.is_settled
+    member.ready()
+    member.tick()
+    assert not member.ready()
+    member.receive(SealedSeen(1, 1, ()))  # it has started again
+    assert not member.is_settled
+
+
 def test_a_peer_that_is_ahead_needs_nothing_older() -> None:
     member = VersionCommit(me=0, resend_ticks=1)
     member.new_group(1, [0, 1], [0, 1])

@@ -220,6 +220,7 @@ def test_a_leaf_without_the_memory_controller_has_its_parents_kills(tmp_path: Pa
     }
     root = host(tmp_path, available_kb=1, cgroup="0::/slice/unit/leaf\n", files=files)
     assert process.oom_kills(root) == process.OomKills(own=2, host=7)
+    assert process.own_oom_kills(root) == 2
 
 
 @pytest.mark.parametrize("version", [1, 2])

@@ -113,6 +113,17 @@ class World:
         if self.draw.random() >= self.loss:
             self.nodes[to].machine.receive(message)
 
+    def tick(self, machine: Protection) -> None:
+        """A manager gives a settled machine its ticks late, so they may only bring reminders."""
+        self.pump()
+        was_settled = machine.is_settled
+        machine.tick()
+        if was_settled:
+            ready = machine.ready()
+            if ready.effects or not all(isinstance(one, Protect) for _, one in ready.messages):
+                raise Violation(f"{ready} although it was settled")
+            self.flying += [(int(str(to)), message) for to, message in ready.messages]
+
     def act(self) -> None:
         kind = self.draw.random()
         if kind < 0.6 and self.flying:
@@ -123,7 +134,7 @@ class World:
             self.work(self.draw.choice(self.nodes))
         elif kind < 0.98:
             for node in self.nodes:
-                node.machine.tick()
+                self.tick(node.machine)
         elif kind < 0.995:
             self.restart(self.draw.randrange(self.count))
         else:
@@ -159,7 +170,9 @@ def play(kind: type[Protection], seed: int, acts: int = 400) -> World:
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [60, pytest.param(300, marks=pytest.mark.soak)])
 def test_random_schedules(seeds) -> None:
-    assert sum(play(Protection, seed).rounds for seed in range(seeds)) > 25 * seeds / 3
+    worlds = [play(Protection, seed) for seed in range(seeds)]
+    assert sum(world.rounds for world in worlds) > 25 * seeds / 3
+    assert all(node.machine.is_settled for world in worlds for node in world.nodes)
 
 
 class SaysSoBeforeItIsTrue(Protection):

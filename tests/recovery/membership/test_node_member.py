@@ -20,6 +20,7 @@ from ftrain.comms.protocol.messages import (
     RestorePlan,
     VersionId,
 )
+from ftrain.recovery.protocol.membership.directives import AS_SPARE
 from ftrain.recovery.protocol.membership.effects import (
     Exit,
     FinishCaptures,
@@ -68,6 +69,35 @@ class Node:
 @pytest.fixture
 def node() -> Node:
     return Node()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda member: member.receive(Directive(1, Order.PAUSE)),
+        lambda member: member.receive(Directive(1, Order.FLUSH, flush=VersionId(1, 9), fence=1)),
+        lambda member: member.rank_failed(1, DEAD),
+        lambda member: member.rank_waits(1, DEAD),
+        lambda member: member.stalled(None, left_loop=True),
+        lambda member: member.signal("SIGTERM"),
+    ],
+)
+def test_a_node_is_steady_only_while_it_just_trains(node: Node, change) -> None:
+    assert not node.member.is_steady
+    node.running()
+    assert node.member.is_steady
+    change(node.member)
+    assert not node.member.is_steady
+
+
+def test_a_spare_is_steady_once_its_fork_server_is_ready(node: Node) -> None:
+    node.member.receive(Directive(1, Order.STOP))
+    assert not node.member.is_steady
+    node.member.warming(True)
+    node.member.receive(Directive(1, Order.STOP, reason=AS_SPARE))
+    assert not node.member.is_steady
+    node.member.warming(False)
+    assert node.member.is_steady
 
 
 def test_a_life_with_one_failure(node: Node) -> None:
