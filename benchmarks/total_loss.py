@@ -59,13 +59,13 @@ POINTS = {MINUTE: 5, 4 * MINUTE: 3}  # the time between failures, and their numb
 TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
-PAIRS = 4  # of launches without saves
+PAIRS = 3  # of launches without saves
 PAIR_SETTLING_S = 8.0
 PAIR_STEPS = 40
 PAIR_STEP_S = (
     0.53  # no multiple of the launcher's periods, so that its work hits any part of a step
 )
-COLLECTIVES = 300  # in every second step of those; the others have one
+COLLECTIVES = 300  # in half of those steps; the others have one
 NODE_CORES = 64  # of the node to which the launcher's CPU time is charged, as if all were busy
 RUN_S, FAILURES = 30 * DAY, 400  # a calculated run's length; for each point, in all runs
 KILLS_APART_S = 15.0
@@ -165,15 +165,13 @@ def added_s(pairs: Sequence[Record], collectives: int, key: str) -> list[float]:
 def quiet_costs(pairs: Sequence[Record]) -> Record:
     """Each system's step and launcher, by collectives, as medians of the pairs.
 
-    The wall time of many collectives varies by more than ftrain adds to them, so that part is
-    taken from the training thread's CPU time.
+    What ftrain adds is taken from the CPU time.  With few cores, the wall time also has the ranks'
+    waits for a core, and varies by more than that.
     """
-    cpu_s = median(added_s(pairs, 1, "cpu_s"))
-    step_s = max(cpu_s, median(added_s(pairs, 1, "wall_s")))
-    collectives_s = max(0.0, median(added_s(pairs, COLLECTIVES, "cpu_s")) - cpu_s)
     cores = {arm: median(sum(one[arm]["cores"].values()) for one in pairs) for arm in pairs[0]}
     found = {}
-    for count, cost_s in ((1, step_s), (COLLECTIVES, step_s + collectives_s)):
+    for count in (1, COLLECTIVES):
+        cost_s = median(added_s(pairs, count, "cpu_s"))
         plain_s = STEP_S + median(pair["dcp"][str(count)]["wall_s"] for pair in pairs)
         found[str(count)] = {
             "dcp": {"step_s": plain_s, "launcher_cores": cores["dcp"]},
@@ -194,8 +192,8 @@ def report_pairs(pairs: Sequence[Record]) -> None:
     ]
     for arm in pairs[0]:
         cores = [pair[arm]["cores"] for pair in pairs]
-        for name in sorted({name for one in cores for name in one}):
-            rows.append((f"cores, {name}", [one.get(name, 0.0) for one in cores]))
+        names = sorted({name for one in cores for name in one})
+        rows += [(f"cores, {name}", [one.get(name, 0.0) for one in cores]) for name in names]
         rows.append((f"cores, {arm} in all", [sum(one.values()) for one in cores]))
     head = ("", "median", *(f"pair {n + 1}" for n in range(len(pairs))))
     print_table("Without saves", head, [(name, median(each), *each) for name, each in rows])

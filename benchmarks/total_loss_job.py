@@ -5,12 +5,15 @@ The last rank records the end of each step.  With ``--turn``, every rank records
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
 import shutil
+import threading
 import time
 from argparse import ArgumentParser, Namespace
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
@@ -22,6 +25,7 @@ import torch.distributed.checkpoint as dcp
 from overhead_job import Training
 
 FLAG = torch.zeros(1)
+BLOCK_STEPS = 10
 
 
 def with_dcp(training: Training, folder: Path, every: int) -> Iterator[int]:
@@ -55,25 +59,35 @@ def train(training: Training, step: int, records: TextIO) -> None:
         records.write(json.dumps({"step": step, "t_ns": time.monotonic_ns(), **ids}) + "\n")
 
 
+def python_threads_cpu_s() -> Counter[int]:
+    """The CPU time of each thread that can hold the GIL, and so can delay the training thread."""
+    found = Counter({0: time.thread_time()})  # after a fork, its `native_id` may be the parent's
+    for thread in set(threading.enumerate()) - {threading.current_thread()}:
+        with contextlib.suppress(OSError, TypeError):  # it has ended, or not begun
+            found[thread.native_id] = time.clock_gettime(~thread.native_id << 3 | 6)
+    return found
+
+
 def in_turns(training: Training, steps: Iterable[int], records: TextIO, args: Namespace) -> None:
     """Wake at the same point of each period of ``step_s``, so that two jobs can take turns.
 
-    Every second step has only one collective.  A record covers all that the rank does from the
-    time at which it should wake until it sleeps again.
+    Blocks of steps with one collective and with many alternate.  A record covers all that the rank
+    does from the time at which it should wake until it sleeps again.
     """
     woke_s = 0.0
-    woke_cpu_s = 0.0
+    woke_cpu_s: Counter[int] = Counter()
     collectives = 0
     for step in steps:
         if collectives:
-            awake = {"wall_s": time.monotonic() - woke_s, "cpu_s": time.thread_time() - woke_cpu_s}
+            cpu_s = (python_threads_cpu_s() - woke_cpu_s).total()
+            awake = {"wall_s": time.monotonic() - woke_s, "cpu_s": cpu_s}
             record = {"step": step, "t_ns": time.monotonic_ns(), "collectives": collectives}
             records.write(json.dumps(record | awake) + "\n")
         now_s = time.monotonic()
         woke_s = now_s + (args.turn * args.step_s - now_s) % args.step_s
         time.sleep(woke_s - now_s)  # stands for the GPU's work
-        woke_cpu_s = time.thread_time()
-        collectives = args.collectives if step % 2 else 1
+        woke_cpu_s = python_threads_cpu_s()
+        collectives = args.collectives if step // BLOCK_STEPS % 2 else 1
         for _ in range(collectives - 1):
             dist.all_reduce(FLAG)
         training.step(done=False)
