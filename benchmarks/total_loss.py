@@ -59,7 +59,7 @@ POINTS = {MINUTE: 5, 4 * MINUTE: 3}  # the time between failures, and their numb
 TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
-PAIRS = 3  # of launches without saves
+PAIRS = 5  # of launches without saves
 PAIR_SETTLING_S = 8.0
 PAIR_STEPS = 40
 PAIR_STEP_S = (
@@ -357,7 +357,8 @@ def plot(curve: dict[float, tuple[float, float]], points: Sequence[Record], path
 
 def report(stored: Record) -> None:
     """Print all figures, and draw the curve."""
-    report_pairs(stored["quiet"])
+    if "quiet" in stored:
+        report_pairs(stored["quiet"])
     ours, dcp = jobs(stored["costs"])
     print(f"ftrain: {ours}\nDCP: {dcp}")
     for name, one in stored.get("healthy", {}).items():
@@ -390,11 +391,11 @@ def main() -> None:
     for part in (one for one in parts if one in chosen):
         if part == "quiet":
             stored[part] = [measure_pair(n % 2 / 2) for n in range(PAIRS)]
-            if "costs" not in stored:
+            stored.setdefault("costs", {})["quiet"] = quiet_costs(stored[part])
+            if "costs" in chosen:
                 continue
-            stored["costs"]["quiet"] = quiet_costs(stored[part])
         elif part == "costs":
-            stored[part] = measure_costs(quiet_costs(stored["quiet"]))
+            stored[part] = measure_costs(stored["costs"]["quiet"])
         ours, dcp = jobs(stored["costs"], node_cores=math.inf)  # here the ranks sleep
         if part == "healthy":
             stored[part] = measure_healthy(ours)
