@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from math import sqrt
 
 import msgspec
@@ -17,6 +18,33 @@ _STRETCHED_S_MAX = 3600.0
 _BACKGROUND_WRITES, _PAUSING_WRITES = 4, 10  # an interval, in write times
 _CHANGE_MIN = 1.25
 
+# Rare failures lengthen the default interval up to this time, but only until checkpoints take
+# this share of the training time: a longer interval would save next to nothing, and risk more.
+COSTLY_S_MAX = 1800.0
+_CHEAP_SHARE = 0.0002
+
+
+class Reason(StrEnum):
+    """What has decided the default interval."""
+
+    WRITE_TIME = "write_time"
+    FAILURE_RATE = "failure_rate"
+    # In these cases the failure rate would allow a longer one.
+    PREEMPTIBLE = "preemptible"
+    UNSAVED_LAUNCH = "unsaved_launch"
+    SETTING = "setting"
+
+    @property
+    def text(self) -> str:
+        """The words that follow the interval in a line for the user."""
+        return {
+            Reason.WRITE_TIME: "following their write time",
+            Reason.FAILURE_RATE: "following their cost and the failure rate",
+            Reason.PREEMPTIBLE: "because the machines may be preempted",
+            Reason.UNSAVED_LAUNCH: "because the previous launch ended without saving",
+            Reason.SETTING: "because of the snapshot, upload or retention intervals that are set",
+        }[self]
+
 
 @dataclass(frozen=True, slots=True)
 class Interval:
@@ -24,6 +52,7 @@ class Interval:
 
     every_s: float
     write_s: float = 0.0
+    reason: Reason = Reason.WRITE_TIME
 
     def after_write(self, config: CheckpointConfig, write_s: float, *, pauses: bool) -> Interval:
         """The interval from now on; ``pauses``: training stands still while it is written.
@@ -41,6 +70,11 @@ class Interval:
 
     def text(self) -> str:
         """For the user, once it has changed."""
+        if self.reason is not Reason.WRITE_TIME:
+            text = f"checkpoints are written every {self.every_s:.0f} s, {self.reason.text}"
+            if self.reason is Reason.FAILURE_RATE:
+                text += f" (up to {COSTLY_S_MAX:.0f} s)"
+            return f"{text}: set checkpoint.every_s to choose the interval yourself"
         return (
             f"checkpoints are now written every {self.every_s:.0f} s (the last one took "
             f"{self.write_s:.0f} s): set checkpoint.every_s to choose the interval yourself"
@@ -50,6 +84,34 @@ class Interval:
 def follows_writes(config: CheckpointConfig) -> bool:
     """Whether there are checkpoints, and the user has left their interval to ftrain."""
     return config.enabled and config.durable_every_s is None and not config.every_steps
+
+
+def follows_failures(config: FtrainConfig) -> bool:
+    """Whether no setting counts on a checkpoint every five minutes, or asks for more protection."""
+    checkpoint = config.checkpoint
+    schedules_snapshots = config.snapshot.fixed or config.snapshot.overhead_max is not None
+    schedules_uploads = checkpoint.remote_every_s is not None or checkpoint.remote_every_steps
+    keeps_some = checkpoint.keep_every or checkpoint.remote_keep_every
+    return follows_writes(checkpoint) and not (
+        schedules_snapshots or schedules_uploads or keeps_some
+    )
+
+
+def interval_for_rate_s(
+    config: CheckpointConfig, cost_s: float, mtbf_s: float, current_s: float = 0.0
+) -> float:
+    """The default interval for checkpoints that take ``cost_s`` of training time: Young's, bounded.
+
+    ``mtbf_s`` is the time between the failures that go back to a checkpoint.  The ``current_s``
+    interval stays if it is close to that, so that noise in the cost does not change it.
+    """
+    wanted_s = min(sqrt(2 * cost_s * mtbf_s), cost_s / _CHEAP_SHARE)
+    if wanted_s <= config.every_s:
+        return config.every_s
+    if wanted_s >= COSTLY_S_MAX:
+        return COSTLY_S_MAX
+    is_steady = current_s >= config.every_s and 1 / _CHANGE_MIN < wanted_s / current_s < _CHANGE_MIN
+    return current_s if is_steady else float(round(wanted_s))
 
 
 def store_interval(config: FtrainConfig, interval: Interval) -> bool:

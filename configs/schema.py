@@ -132,7 +132,7 @@ class SnapshotConfig:
     parity_lag_max: int | None = None  # snapshot intervals that parity may lag; 0: no limit
     parity_wait_s_max: float = 10.0  # longest wait for parity; 0: only warn
     parity_wait_share_max: float = 0.25  # long-run share of time spent waiting for parity
-    scrub_every_s: float = 60.0  # between looks whether what is protected is as it was; 0: none
+    scrub_every_s: float | None = None  # None: 60, or more while node losses are rare; 0: never
     node_mtbf_s: float = 3.6e7  # mean time between losses of one node, for what is predicted
     rack_mtbf_s: float = 0.0  # ... of one rack; 0: they are not lost
 
@@ -140,6 +140,11 @@ class SnapshotConfig:
     def budget(self) -> float:
         """The share of the time that snapshots and parity may take."""
         return 0.03 if self.overhead_max is None else self.overhead_max
+
+    @property
+    def scrub_s(self) -> float:
+        """The time between two scrubs, before the failure rate lengthens it; 0: never."""
+        return 60.0 if self.scrub_every_s is None else self.scrub_every_s
 
     @property
     def follows_failures(self) -> bool:
@@ -167,7 +172,7 @@ class CheckpointConfig:
     """``checkpoint``: files on disk, and their copies in an object store."""
 
     enabled: bool = True
-    durable_every_s: float | None = None  # None: 300, or more while writing is slow
+    durable_every_s: float | None = None  # None: 300, or more for costly or slow writes
     durable_every_steps: int = 0  # > 0: at multiples of this step count instead
     keep_last: int = 2
     keep_every: int = 0  # > 0: also keep the first checkpoint of every so many steps
@@ -178,7 +183,7 @@ class CheckpointConfig:
     verify: str = "always"  # what is read: always | sampled | off
     data_stage: int = 0  # above the saved run's: the data starts anew, all else resumes
     override_hyperparameters: bool = False  # a resume takes the script's changed optimizer settings
-    mtbf_s: float = 0.0  # the job's mean time between failures; 0: from the run's history
+    mtbf_s: float = 0.0  # the job's mean time between failures; 0: by its size and history
     remote: str = ""  # URI of an object store: s3:// gs:// az:// hdfs:// file://; "": none
     remote_every_s: float | None = None  # None: 1800, or less on machines that may vanish
     remote_every_steps: int = 0  # > 0: instead, the first checkpoint in each so many steps

@@ -23,7 +23,7 @@ from ftrain.comms.host.process import (
     ignore_stop_signals,
     set_oom_score_adj,
 )
-from ftrain.comms.protocol.messages import Held, HeldParity, NodeMemory, Notice, VersionId
+from ftrain.comms.protocol.messages import Held, HeldParity, Mtbf, NodeMemory, Notice, VersionId
 from ftrain.comms.transport.addresses import (
     bound_address,
     format_address,
@@ -168,6 +168,7 @@ class Manager:
             Reconnect: self._reconnect,
             Ping: lambda _: self._link.post(Pong()),
             Flush: self._flush,
+            Mtbf: self._scrubber.assume,
         }
 
     def _adopt(self, fds: Sequence[int]) -> None:

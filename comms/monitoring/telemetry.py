@@ -106,10 +106,12 @@ class Word(IntEnum):
     PARITY_EVERY = 65  # steps between snapshots with parity; 0 = none is needed
     MTBF_S = 66  # agent -> rank: the time between failures to assume; 0 = follow the budget alone
     NODE_MTBF_S = 67  # likewise between node losses
+    CHECKPOINT_EVERY_S = 68  # agent -> rank: the interval that the failure rate allows; 0 = none
     SAVED_FOR_MOVE = 69  # 1 = the rank has sealed the snapshot that a swap waits for
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
     FLEET_OBSTACLE = 72  # a messages.FleetObstacle
+    SNAPSHOT_COST_US = 73  # the training time that a snapshot takes, in lean mode with its parity
     REBUILD_STAGE = 74  # the stage that REBUILD_WEIGHT is of
     REPLICATED = 79  # 1 = the committed snapshot survives the loss of a node without parity
     FAULT_DURATION_NS = 80  # injector -> rank: how long the armed fault lasts

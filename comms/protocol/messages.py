@@ -300,6 +300,7 @@ class ProtectionCost:
     step_overhead: float = 0.0  # the part of it that longer intervals would not save
     snapshot_steps: int = 0  # the interval; 0: only for checkpoints, or no snapshots
     parity_steps: int = 0  # 0: no parity
+    snapshot_s: float = 0.0  # that a snapshot costs, in lean mode with its parity; 0: not measured
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,6 +312,13 @@ class Mtbf:
 
 
 NO_MTBF = Mtbf()
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointEvery:
+    """Tells each node the checkpoint interval that the failure rate allows."""
+
+    seconds: float
 
 
 class Repair(StrEnum):

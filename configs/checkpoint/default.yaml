@@ -1,5 +1,5 @@
 enabled: true
-every_s: null  # null: 300, or more while writing is slow
+every_s: null  # null: 300, or more for costly or slow writes
 every_steps: 0  # > 0: at multiples of this step count instead
 keep_last: 2
 keep_every: 0  # > 0: also keep the first checkpoint of every so many steps
@@ -10,7 +10,7 @@ deduplicate: true  # replicated state is written once; false: once by each node
 verify: always  # always | sampled | off
 data_stage: 0  # above the saved run's: the data starts anew, all else resumes
 override_hyperparameters: false  # a resume takes the script's changed optimizer settings
-mtbf_s: 0.0  # the job's mean time between failures, also for snapshots; 0: from its history
+mtbf_s: 0.0  # the job's mean time between failures, for all intervals; 0: by its size and history
 remote: ""  # s3://bucket/prefix, gs://, az://, hdfs://, file://; "": no copies in an object store
 remote_every_s: null  # null: 1800, or less on machines that may vanish
 remote_every_steps: 0  # > 0: instead, the first checkpoint in each so many steps

@@ -18,6 +18,6 @@ parity_bytes_per_s_max: 0.0
 parity_lag_max: null  # snapshot intervals that parity may lag; 0: no limit; null: by the budget
 parity_wait_s_max: 10.0  # longest wait for parity; 0: only warn
 parity_wait_share_max: 0.25  # long-run share of time spent waiting for parity
-scrub_every_s: 60.0
+scrub_every_s: null  # null: 60, or more while node losses are rare; 0: never
 node_mtbf_s: 3.6e7
 rack_mtbf_s: 0.0

@@ -18,6 +18,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
 )
 from ftrain.comms.protocol.messages import (
     NO_MTBF,
+    CheckpointEvery,
     Directive,
     LastStepAge,
     Mtbf,
@@ -66,7 +67,9 @@ class CoordinatorClient:
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
         self.on_repair: Callable[[RepairOrder], None] | None = None
         self.on_save: Callable[[SaveOrder], None] | None = None
-        self.mtbf = NO_MTBF  # the newest that any coordinator has sent
+        # These are the newest that any coordinator has sent.
+        self.mtbf = NO_MTBF
+        self.checkpoint_every_s = 0.0
         self._channel: Channel | None = None
         self._notices: list[Notice] = []
         self._repeated: dict[str, Notice] = {}  # by kind: what a new coordinator must hear again
@@ -131,6 +134,8 @@ class CoordinatorClient:
             self._on_directive(message)
         elif isinstance(message, Mtbf):
             self.mtbf = message
+        elif isinstance(message, CheckpointEvery):
+            self.checkpoint_every_s = message.seconds
         elif isinstance(message, OpenStore):
             self._on_store(message)
         elif isinstance(message, _DiagnosisOrder) and self.on_diagnosis:

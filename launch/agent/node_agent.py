@@ -253,7 +253,8 @@ class Agent:
             self._follow_hardware()
             if (group := self._ranks.group) is not None:
                 pages = [rank.page for rank in group.ranks]
-                group.assume(self._coordinator.mtbf)
+                group.assume(self._coordinator.mtbf, self._coordinator.checkpoint_every_s)
+                self._snapshots.assume(self._coordinator.mtbf)
                 copies.follow(group.formation)
                 copies.publish(self._machine.report, pages, self._snapshots.replicated)
 

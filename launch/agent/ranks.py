@@ -312,6 +312,7 @@ class RankGroup:
             self._latest(Word.OVERHEAD_PPM) / 1e6 if measured and len(schedules) == 1 else 0.0,
             self._latest(Word.STEP_OVERHEAD_PPM) / 1e6,
             *max(schedules),
+            snapshot_s=self._latest(Word.SNAPSHOT_COST_US) / 1e6,
         )
 
     def updates(self) -> Updates:
@@ -463,9 +464,10 @@ class RankGroup:
         for rank in self.ranks:
             rank.page[Word.SAVE_ORDER] = step
 
-    def assume(self, mtbf: Mtbf) -> None:
-        """Tell every rank the failure rate to choose its intervals for."""
+    def assume(self, mtbf: Mtbf, checkpoint_every_s: float = 0.0) -> None:
+        """Tell every rank the failure rate, and the checkpoint interval that follows from it."""
         for rank in self.ranks:
+            rank.page[Word.CHECKPOINT_EVERY_S] = round(checkpoint_every_s)
             rank.page[Word.MTBF_S] = round(mtbf.any_s)
             rank.page[Word.NODE_MTBF_S] = round(mtbf.node_s)
 

@@ -16,7 +16,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.files.handoff import launch_handoff
 from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
-from ftrain.comms.protocol.messages import Formation, MemoryLevel
+from ftrain.comms.protocol.messages import NO_MTBF, Formation, MemoryLevel, Mtbf
 from ftrain.comms.transport.local import abstract_name
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.agent.helper_process import HelperProcess
@@ -78,6 +78,7 @@ class SnapshotManagerClient:
         self._on_message = on_message
         self._slots: dict[Taken, int] = {}  # descriptors kept for the next manager
         self._group: SetGroup | None = None
+        self._mtbf = NO_MTBF  # that this manager was told
         self._start_s_max = _START_LEASES * job.config.detection.node_lease_s
         self._generation = 0  # of managers, so that no number of theirs is used twice
         self._config = job.config.snapshot
@@ -119,6 +120,12 @@ class SnapshotManagerClient:
         self._group = _group(formation, self._setup.node, dead, self._config)
         self.post(self._group)
 
+    def assume(self, mtbf: Mtbf) -> None:
+        """Tell the manager the failure rate, if it is running and has not heard this one."""
+        if mtbf != self._mtbf and self.pid:
+            self._mtbf = mtbf
+            self.post(mtbf)
+
     def rank_died(self, epoch: int, rank: int) -> None:
         """Tell the manager, and each one after it, that a rank of the group ended."""
         if self._group is not None and self._group.epoch == epoch:
@@ -147,6 +154,7 @@ class SnapshotManagerClient:
     def _set_up(self) -> None:
         taken = tuple(self._slots)
         self._generation += 1
+        self._mtbf = NO_MTBF
         setup = replace(self._setup, taken=taken, generation=self._generation)
         self._process.post(setup, [self._slots[slot] for slot in taken])
         if self._group is not None:
@@ -234,7 +242,7 @@ def _setup(job: JobSpec, node: int, incarnation: int, socket_path: str) -> Setup
         checkpoint_dir=folder if config.checkpoint.enabled else "",
         bucket=BucketAccess.of(config),
         parity_bytes_per_s_max=config.snapshot.parity_bytes_per_s_max,
-        scrub_every_s=config.snapshot.scrub_every_s,
+        scrub_every_s=config.snapshot.scrub_s,
         state_dir=str(Path(job.run_dir, "state")),
         # A bound rank's slots must be on its own NUMA node.
         handoff_dir=launch_handoff(config).path if job.spares and not bound else "",

@@ -19,6 +19,7 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import (
     Held,
     HeldParity,
+    Mtbf,
     NodeMemory,
     Notice,
     Repair,
@@ -108,6 +109,11 @@ class NodeSnapshots:
 
     def _notify(self, kind: str, text: str) -> None:
         self._coordinator.notify(kind, f"node {self._node}: {text}")
+
+    def assume(self, mtbf: Mtbf) -> None:
+        """Tell the manager the failure rate, unless the user has set its interval for scrubbing."""
+        if self.manager is not None and self._job.config.snapshot.scrub_every_s is None:
+            self.manager.assume(mtbf)
 
     # ------------------------------------------------------------------ inventory
 

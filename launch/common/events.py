@@ -528,7 +528,7 @@ class ScheduleEvent(TextEvent, frozen=True, kw_only=True, tag="schedule"):
 
 
 class IntervalEvent(TextEvent, frozen=True, kw_only=True, tag="checkpoint_interval"):
-    """The default checkpoint interval has followed the write time."""
+    """The default checkpoint interval has followed the write time or the failure rate."""
 
     data: Interval
 

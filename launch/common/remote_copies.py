@@ -110,7 +110,10 @@ class RemoteCopies:
         self._turn = 0  # of remote_every_steps: the newest that came
         self._due = asyncio.Event()
         self._began_s = -math.inf  # of the newest copy
-        self._gap_s: float | None = None  # a checkpoint that comes this much later is copied
+        # A checkpoint that comes this much later is copied at once: on machines that may vanish,
+        # and while checkpoints are far apart.
+        self._gap_s = math.inf
+        self._early_gap_s = math.inf
         self._running: asyncio.Task[Any] | None = None
         self._failed_pins: set[str] = set()
         self._unswept = False  # older copies could not be removed, last time
@@ -151,8 +154,13 @@ class RemoteCopies:
         if every and step // every != self._turn:
             self._turn = step // every
             self._due.set()
-        if self._gap_s is not None and time.monotonic() >= self._began_s + self._gap_s:
+        if time.monotonic() - self._began_s > min(self._gap_s, self._early_gap_s):
             self._due.set()
+
+    def expect_checkpoints(self, every_s: float) -> None:
+        """Checkpoints are ``every_s`` apart: copy one at once if the next would miss the timer."""
+        stretched = every_s > self._config.every_s
+        self._early_gap_s = self._config.upload_every_s - every_s if stretched else math.inf
 
     def follow_checkpoints(self, every_s: float) -> None:
         """Copy a checkpoint as soon as it is published, about every ``every_s``."""

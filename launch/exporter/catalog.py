@@ -49,7 +49,7 @@ HELP = {
     "copy_interval_seconds": "The same intervals at the current step time.",
     "protection_overhead_ratio": "Share of the time that snapshots and parity take now.",
     "assumed_mtbf_seconds": "Time between failures that the intervals are chosen for.",
-    "at_risk_steps": "Completed steps that the loss of a rank or a node would cost now.",
+    "at_risk_steps": "Completed steps that the loss of a rank, a node or the job would cost now.",
     "at_risk_seconds": "The same steps at the current step time.",
     "lapsed": "Whether the tier is several of its intervals behind training.",
     "lapse_at_risk_steps": "Completed steps that a lapsed tier lacks; 0 without a lapse.",

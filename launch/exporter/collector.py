@@ -234,7 +234,8 @@ def _protection_samples(status: ProtectionStatus) -> Iterator[Sample]:
             yield "copy_interval_seconds", {"level": level}, seconds
     if status.checkpoint_every_s:
         yield "copy_interval_seconds", {"level": "disk"}, status.checkpoint_every_s
-    for failure, risk in (("rank", status.rank_loss), ("node", status.node_loss)):
+    risks = {"rank": status.rank_loss, "node": status.node_loss, "job": status.job_loss}
+    for failure, risk in risks.items():
         if risk is not None:
             yield "at_risk_steps", {"failure": failure}, risk.steps
             yield "at_risk_seconds", {"failure": failure}, risk.seconds

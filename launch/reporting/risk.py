@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from ftrain.checkpoint.interval import Reason
 from ftrain.launch.common.events import ScheduleData
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.reporting.schedule import duration_text, schedule_text
@@ -56,9 +57,11 @@ class ProtectionStatus:
     rank_loss: Risk | None = None
     node_loss: Risk | None = None
     in_fleet: bool = False  # another replica group may have a newer state
-    checkpoint_every_s: float | None = None  # once the default has followed the write time
+    checkpoint_every_s: float | None = None  # once ftrain has chosen one
     budget: float | None = None  # the share of the time that the schedule may cost
     parity_coverage: str = ""  # which node losses parity survives
+    checkpoint_reason: Reason = Reason.WRITE_TIME
+    job_loss: Risk | None = None  # of all nodes at once, without the time to save
 
     def lines(self, trainers: Sequence[TrainerStatus] = ()) -> list[str]:
         """The costs and risks as lines for the terminal."""
@@ -68,12 +71,14 @@ class ProtectionStatus:
             lines.append(self.parity_coverage)
         if self.checkpoint_every_s:
             every = duration_text(self.checkpoint_every_s)
-            lines.append(f"checkpoints every {every}, following their write time")
+            lines.append(f"checkpoints every {every}, {self.checkpoint_reason.text}")
         if self.lost_s:
             lines.append(f"protection has taken {duration_text(self.lost_s)} of this launch")
         for what, risk in (("rank", self.rank_loss), ("node", self.node_loss)):
             if risk is not None:
                 lines.append(f"losing a {what} now costs {risk.text(trainers)}")
+        if self.job_loss is not None and self.job_loss != self.node_loss:
+            lines.append(f"losing all nodes now costs {self.job_loss.text(trainers)}")
         if self.in_fleet and (self.rank_loss or self.node_loss):
             lines.append("(only if no other replica group is left to take the state from)")
         return lines

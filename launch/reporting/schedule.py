@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ftrain.checkpoint.interval import COSTLY_S_MAX, follows_writes
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.configs.schema import CheckpointConfig, SnapshotConfig
 from ftrain.launch.common.events import ScheduleData, ScheduleEvent
@@ -166,6 +167,8 @@ class ScheduleRules:
         if not config.enabled:
             return f"{head}, and checkpoints are off: a failure costs all training. Raise it"
         every = duration_text(config.every_s)
+        if follows_writes(config) and self.snapshot.overhead_max is None:
+            every = duration_text(COSTLY_S_MAX)
         if config.durable_every_steps:
             every = count_text(config.durable_every_steps, "step")
         return (

@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from ftrain._compat import moved_names
+from ftrain.checkpoint.interval import Reason
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.messages import Mtbf, Repair
@@ -296,12 +297,13 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
     """Compute cost and risk from the ranks of ``nodes``; only ``summary`` knows the checkpoints."""
     interval = summary.latest.interval if summary.latest else None
     every_s = interval.data.every_s if interval else None
+    reason = interval.data.reason if interval else Reason.WRITE_TIME
     lost_s = sum(summary.latest.account.protection_s.values()) if summary.latest else None
     newest = max((node.epoch for node in nodes if node.agent_pid), default=0)
     ranks = [r for node in nodes if node.agent_pid and node.epoch == newest for r in node.ranks]
     lost = any(node.absence == LOST and node.epoch == newest for node in nodes)
     if lost or not ranks or not all(rank.pid and rank.step_s for rank in ranks):  # they restart
-        return ProtectionStatus(lost_s=lost_s, checkpoint_every_s=every_s)
+        return ProtectionStatus(lost_s=lost_s, checkpoint_every_s=every_s, checkpoint_reason=reason)
     step, step_s = max(rank.step for rank in ranks), max(rank.step_s for rank in ranks)
     slowest, schedule = max(ranks, key=lambda rank: rank.overhead), None
     if all(rank.overhead for rank in ranks):
@@ -319,6 +321,8 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
         node_loss=Risk.of(step, step_s, elsewhere | disk),
         in_fleet=any(rank.fleet_sent_bytes for rank in ranks),
         checkpoint_every_s=every_s,
+        checkpoint_reason=reason,
+        job_loss=Risk.of(step, step_s, disk),
         budget=logged.budget if logged and logged.budget else None,
         parity_coverage=summary.latest.parity_coverage if summary.latest else "",
     )

@@ -24,7 +24,7 @@ from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend, open_backend
-from ftrain.runtime.step.backends.standalone import Writing
+from ftrain.runtime.step.backends.standalone import StandaloneBackend, Writing
 from ftrain.runtime.step.monitor.heartbeat import Heartbeat, telemetry_page
 from ftrain.runtime.step.monitor.labels import labelled
 from ftrain.runtime.step.monitor.late_records import FLUSH_TIMEOUT_S
@@ -71,6 +71,8 @@ class Generation:
         )
         self.polls.append(self.records.poll)
         self.polls.append(functools.partial(_take_save_order, self.page, backend))
+        if isinstance(backend, StandaloneBackend):
+            self.polls.append(functools.partial(_take_interval, self.page, backend))
         self.records.on_loss = functools.partial(setattr, self.page, "loss")
         self.records.on_timed = functools.partial(_publish_step, self.page)
 
@@ -282,6 +284,11 @@ def _take_save_order(page: TelemetryPage, backend: Backend) -> None:
         page[Word.SAVE_ORDER] = 0
         if step > page[Word.KEPT_STEP]:
             backend.save()
+
+
+def _take_interval(page: TelemetryPage, backend: StandaloneBackend) -> None:
+    """Without the launcher this stays 0, so the failure rate lengthens no interval."""
+    backend.allowed_every_s = page[Word.CHECKPOINT_EVERY_S]
 
 
 def _publish_step(page: TelemetryPage, median_s: float) -> None:

@@ -17,7 +17,7 @@ from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import CorruptionError, FtrainError, StateError
 from ftrain.comms.host.process import run_in_background
-from ftrain.comms.protocol.messages import RoundId
+from ftrain.comms.protocol.messages import Mtbf, RoundId
 from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.chunks import ChunkServer
 from ftrain.snapshot.network import Connections, Network
@@ -26,6 +26,7 @@ from ftrain.snapshot.parity.layout import ParityReader, ParityRecord
 from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.parity.stripes import lost_parts, parity_parts
 from ftrain.snapshot.parity.sums import damaged_inputs, fetch_sum
+from ftrain.snapshot.protocol.budget import scrub_interval_s
 from ftrain.snapshot.protocol.messages import StripeRange
 from ftrain.snapshot.source import Source
 
@@ -36,6 +37,7 @@ _T = TypeVar("_T")
 class Scrubber:
     """Scrubs this node's images (in ``chunks``) and parity every ``every_s``; 0: never.
 
+    It does so less often once it is told of a low failure rate.
     ``address_of`` says where another node's manager listens.  ``on_mended`` and ``on_trouble``
     get messages for the user about damage that was repaired, and damage that remains.
     """
@@ -57,6 +59,7 @@ class Scrubber:
         self._connections = Connections(chunks.network or Network(identity, secret), address_of)
         self._identity, self._secret = identity, secret
         self._every_s = every_s
+        self._node_mtbf_s = 0.0
         self._on_repaired = on_mended
         self._on_trouble = on_trouble
         self._told = ""
@@ -64,6 +67,10 @@ class Scrubber:
         self._task: asyncio.Task[None] | None = None
         if every_s > 0:
             self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def assume(self, mtbf: Mtbf) -> None:
+        """Follow this failure rate, also in the interval that has begun."""
+        self._node_mtbf_s = mtbf.node_s
 
     def close(self) -> None:
         """Stop."""
@@ -74,7 +81,10 @@ class Scrubber:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(self._every_s)
+            waited_s = 0.0
+            while waited_s < scrub_interval_s(self._every_s, self._node_mtbf_s):
+                await asyncio.sleep(self._every_s)
+                waited_s += self._every_s
             try:
                 await self._look()
             except Exception as error:  # a bug as well: the next look may find none

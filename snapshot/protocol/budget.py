@@ -21,6 +21,9 @@ _SHARE_MIN = 1 / 3  # of the budget is for snapshots, even if the steps' bookkee
 _TRIAL_UPDATES, _TRIAL_DURATIONS = 8, 3  # a trial interval, and in durations of the work
 _TRIAL_SNAPSHOTS = 16  # after which a trial is given up
 _LEAN_ROUNDS = 1.5  # a lean interval, in durations of a parity round
+# Damage matters only once a node is lost, so a scrub follows at this share of the time until then.
+_SCRUB_SHARE = 0.01
+_SCRUB_S_MAX = 1800.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,8 @@ class Needs:
     lean: bool = False  # a snapshot needs the previous one's parity first
     groups: int = 1  # replica groups that hold the same state, and wait for each other
     mtbf: Mtbf = NO_MTBF  # without one, the budget is used up
+    two_slots: bool = False  # as in lean mode, but also if no parity is needed
+    checkpoint_every_s: float = 0.0  # that the failure rate allows; 0: the configured interval
 
 
 class Budget:
@@ -57,15 +62,21 @@ class Budget:
         if parity_every <= every:
             parity_every = 1  # for each snapshot
         self.every = _steady(self.every, every, update)
-        self.parity_every = 0 if needs.lean else _steady(self.parity_every, parity_every, update)
+        self.parity_every = _steady(self.parity_every, parity_every, update)
+        if needs.lean or needs.two_slots:
+            self.parity_every = 0
 
     def share(self, costs: Costs, needs: Needs, every: int, parity_every: int) -> float:
         """The share of the time that protection takes with these intervals."""
         every = max(every, costs.update_steps)
-        rate = min(1 / costs.update_steps, 1 / every + 1 / self._checkpoint_steps(costs))
+        rates = 1 / every, 1 / self._checkpoint_steps(costs, needs)
+        # With two slots, a checkpoint shares its snapshot with a regular one.
+        rate = max(rates) if needs.lean or needs.two_slots else sum(rates)
+        rate = min(rate, 1 / costs.update_steps)
         lost_s = costs.bookkeeping_s + costs.snapshot.seconds * rate
         if needs.parity:
-            lost_s += _round(costs).seconds * min(rate, 1 / parity_steps(every, parity_every))
+            rounds = rate if needs.lean else min(rate, 1 / parity_steps(every, parity_every))
+            lost_s += _round(costs).seconds * rounds
         return lost_s / (costs.step_s + lost_s)
 
     def _needs_trial(self, costs: Costs, needs: Needs, snapshots: int, shortest: float) -> bool:
@@ -92,7 +103,7 @@ class Budget:
         snapshot_s, update = costs.snapshot.seconds, costs.update_steps
         parity_s = _round(costs).seconds if needs.parity else 0.0
         if snapshot_s + parity_s > left_s * update:  # then checkpoints take snapshots of their own
-            left_s -= snapshot_s / self._checkpoint_steps(costs)
+            left_s -= snapshot_s / self._checkpoint_steps(costs, needs)
         if left_s <= 0:
             return NEVER, NEVER
         every = parity_every = (snapshot_s + parity_s) / left_s
@@ -102,20 +113,31 @@ class Budget:
             every = max(update, snapshot_s / (left_s * (1 - _PARITY_SHARE)))
             parity_every = parity_s / (left_s - snapshot_s / every)
         every = max(every, costs.snapshot.steps - update)  # else it waits for the one before
-        if every > update and every >= self._checkpoint_steps(costs):
+        if every > update and every >= self._checkpoint_steps(costs, needs):
             return NEVER, NEVER
         return every, parity_every
 
-    def _checkpoint_steps(self, costs: Costs) -> float:
+    def _checkpoint_steps(self, costs: Costs, needs: Needs) -> float:
         config = self._config.checkpoint
         if not config.enabled:
             return math.inf
-        return config.every_steps or config.every_s / costs.step_s
+        return config.every_steps or max(config.every_s, needs.checkpoint_every_s) / costs.step_s
 
 
 def parity_steps(every: int, parity_every: int) -> int:
     """The steps between parity rounds, each of which is for a snapshot."""
     return max(1, -(-parity_every // every)) * every
+
+
+def snapshot_cost_s(costs: Costs, needs: Needs) -> float:
+    """The training time that one more snapshot takes.  In lean mode it brings a parity round."""
+    has_round = needs.parity and needs.lean
+    return costs.snapshot.seconds + _round(costs).seconds * has_round
+
+
+def scrub_interval_s(least_s: float, node_mtbf_s: float) -> float:
+    """The default time between two scrubs of the protected snapshot and its parity."""
+    return max(least_s, min(_SCRUB_SHARE * node_mtbf_s, _SCRUB_S_MAX))
 
 
 def _with_least_loss(
@@ -126,8 +148,8 @@ def _with_least_loss(
     def best_steps(cost_s: float, mtbf_s: float) -> float:
         return math.sqrt(2 * cost_s * needs.groups * mtbf_s) / costs.step_s
 
-    snapshot_s, parity_s = costs.snapshot.seconds, _round(costs).seconds * needs.parity
-    best = best_steps(snapshot_s + parity_s * needs.lean, needs.mtbf.any_s)
+    parity_s = _round(costs).seconds * needs.parity
+    best = best_steps(snapshot_cost_s(costs, needs), needs.mtbf.any_s)
     # Both are rounded up later, to whole updates and to whole snapshot intervals.
     every = max(every, best - costs.update_steps / 2)
     return every, max(parity_every, best_steps(parity_s, needs.mtbf.node_s) - every / 2)

@@ -28,7 +28,7 @@ class Wish:
 
     epoch: int
     every: int
-    parity_every: int  # 0: every snapshot must have parity, because a rank is in lean mode
+    parity_every: int  # 0: a rank has two slots, so if parity is needed, every snapshot gets it
     from_step: int  # the earliest step at which a change may begin
     node: int = -1  # the sender, between managers
 

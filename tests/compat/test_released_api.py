@@ -187,6 +187,8 @@ def test_config_keys_keep_their_defaults_and_can_be_set(released):
     assert resolve([]).checkpoint.upload_every_s == released["checkpoint.remote_every_s"]
     chosen.add("checkpoint.remote_streams")
     assert resolve([]).checkpoint.copy_streams == released.get("checkpoint.remote_streams", 4)
+    chosen.add("snapshot.scrub_every_s")
+    assert resolve([]).snapshot.scrub_s == released.get("snapshot.scrub_every_s", 60)
     measured = dict.fromkeys(chosen & released.keys())
     assert resolve([]).snapshot.budget == SURFACES["f7c14eb"]["config"]["snapshot.overhead_max"]
     every_s = SURFACES["b39c49d"]["config"]["checkpoint.durable_every_s"]

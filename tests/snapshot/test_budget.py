@@ -8,7 +8,7 @@ import pytest
 
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
-from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
+from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps, scrub_interval_s
 from ftrain.snapshot.protocol.costs import Cost, CostMeter, Costs, Update
 from ftrain.snapshot.protocol.schedule import NEVER
 
@@ -207,6 +207,26 @@ def test_the_intervals_of_each_kind_of_protection(needs, update_steps, intervals
     budget.choose(costs, replace(needs, mtbf=Mtbf(1e5, 4e5)), 100)
     parity = budget.parity_every and parity_steps(budget.every, budget.parity_every)
     assert (budget.every, parity) == intervals
+
+
+@pytest.mark.parametrize(
+    ("needs", "snapshots", "rounds"),
+    [
+        (Needs(parity=True), 1 / 500 + 1 / 300, 1 / 500),
+        (Needs(two_slots=True), 1 / 300, 0),
+        (Needs(parity=True, lean=True), 1 / 300, 1 / 300),
+        (Needs(parity=True, lean=True, checkpoint_every_s=1800), 1 / 500, 1 / 500),
+    ],
+)
+def test_the_reported_cost_counts_a_shared_snapshot_once(needs, snapshots, rounds):
+    costs = Costs(1.0, 1, 0.0, Cost(0.1, 1, True), Cost(0.4, 1, True))
+    share = Budget(FtrainConfig()).share(costs, needs, 500, 0)
+    assert share == pytest.approx(0.1 * snapshots + 0.4 * rounds, rel=0.01)
+
+
+@pytest.mark.parametrize(("mtbf_s", "every_s"), [(0, 60), (3600, 60), (36_000, 360), (1e7, 1800)])
+def test_scrubbing_follows_the_time_between_node_losses(mtbf_s, every_s):
+    assert scrub_interval_s(60, mtbf_s) == every_s
 
 
 def test_an_interval_beyond_that_of_checkpoints_does_not_turn_snapshots_off():

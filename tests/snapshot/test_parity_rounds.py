@@ -10,7 +10,7 @@ import pytest
 from manager_process import Manager, Rank, state, until
 from parity_group import ParityNodes
 
-from ftrain.comms.protocol.messages import Notice, VersionId
+from ftrain.comms.protocol.messages import Mtbf, Notice, VersionId
 from ftrain.snapshot.protocol.messages import PARITY
 
 pytestmark = pytest.mark.slow
@@ -136,6 +136,19 @@ def test_damage_is_found_and_mended_in_the_background(tmp_path: Path, rank: int,
             assert found.startswith(state(number, 1, world.sizes[number]))
         rebuilt = world.managers[4].expect(Notice, lambda notice: notice.kind == "rebuilt")
         assert "damage" not in rebuilt.text
+
+
+def test_a_manager_scrubs_rarely_while_node_losses_are_rare_and_soon_after_trouble(tmp_path):
+    with ParityNodes(tmp_path, 3, scrub_every_s=0.05) as world:
+        world.join()
+        world.managers[1].link.send(Mtbf(1e6, 1e6))
+        world.protect(1)
+        world.managers[1].drain()
+        assert flip(world.managers[1], 1, -5000)
+        with pytest.raises((AssertionError, TimeoutError)):
+            world.managers[1].expect(Notice, lambda notice: notice.kind == "repair", timeout_s=0.5)
+        world.managers[1].link.send(Mtbf(1, 1))
+        world.managers[1].expect(Notice, lambda notice: notice.kind == "repair")
 
 
 def test_too_much_lost_is_said(tmp_path: Path) -> None:

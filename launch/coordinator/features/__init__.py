@@ -13,7 +13,8 @@ Starting and saving:
 - ``handovers.py``: plans the save before a stop or a resize.
 - ``publishing.py``: records fences; publishes, discovers and deletes checkpoints.
 - ``checkpoint_timer.py``: asks for the periodic checkpoints.
-- ``checkpoint_interval.py``: stretches the interval, and recommends one.
+- ``checkpoint_interval.py``: keeps the interval, stretches it for slow writes, and recommends one.
+- ``checkpoint_rate.py``: lengthens it while failures are rare.
 - ``requested_saves.py``: serves ``ftrain save``, and other requests from outside the script.
 - ``save_requests.py``: asks for the script's checkpoints.
 - ``uploads.py``: copies checkpoints to the object store.

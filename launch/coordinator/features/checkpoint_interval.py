@@ -1,4 +1,4 @@
-"""Stretches the default checkpoint interval, and recommends one from the failure rate."""
+"""Keeps the checkpoint interval, stretches it for slow writes, and recommends a better one."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Self
 
-from ftrain.checkpoint.interval import Interval, best_interval_s, lost_share
+from ftrain.checkpoint.interval import Interval, Reason, best_interval_s, follows_writes, lost_share
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.events import Event, WrittenData, WrittenEvent, parse_event
+from ftrain.launch.common.events import Event, IntervalEvent, WrittenData, WrittenEvent, parse_event
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
@@ -38,15 +38,20 @@ def elapsed_s(launch: str, last_s: float) -> float:
 
 
 class JobInterval(JobFeature):
-    """Follows the write times, and keeps the ``current`` interval, which it announces."""
+    """Keeps the checkpoint interval, and announces its changes.
+
+    Attributes:
+        current: the interval that the write times call for.
+        by_rate: the interval that the failure rate allows; None while that is the configured one.
+        upload_every_s: on machines that may vanish, each upload needs a checkpoint.
+    """
 
     def __init__(
         self, config: CheckpointConfig, launch: LaunchSummary, announce: Callable[[Notice], None]
     ) -> None:
         self._config = config
         self._announce = announce
-        self.current = interval_of(config, launch)
-        # On machines that may vanish, each upload needs a checkpoint.
+        self._continue_with(interval_of(config, launch))
         self.upload_every_s = math.inf
         # The slowest node's write time, by checkpoint.
         self._write_s: dict[VersionId | None, float] = {}
@@ -58,14 +63,28 @@ class JobInterval(JobFeature):
         config = job.spec.config.checkpoint
         observed = job.state.observed.current
         interval = cls(config, job.log.summary, job.log.announce)
-        interval.current = observed.interval or Interval(config.every_s)
+        interval._continue_with(observed.interval or Interval(config.every_s))
         interval._cost_known = bool(observed.written and observed.written.data.cost_s)
         return interval
+
+    def _continue_with(self, announced: Interval) -> None:
+        self._announced = announced
+        self.current = announced
+        self.by_rate: Interval | None = None
+        if announced.reason is not Reason.WRITE_TIME:
+            self.current = Interval(self._config.every_s, announced.write_s)
+            self.by_rate = announced
+
+    @property
+    def _longer(self) -> Interval:
+        if self.by_rate is None or self.by_rate.every_s < self.current.every_s:
+            return self.current
+        return replace(self.by_rate, write_s=self.current.write_s)
 
     @property
     def every_s(self) -> float:
         """The time from one checkpoint to the next."""
-        return min(self.current.every_s, self.upload_every_s)
+        return min(self._longer.every_s, self.upload_every_s)
 
     def on_notice(self, event: Event, node: int) -> None:
         """Take a write time, and advise if the cost was unknown when the launch began."""
@@ -98,16 +117,32 @@ class JobInterval(JobFeature):
         if any(report.protection.snapshot_steps for report in reports):
             self.adopt(self.current.after_write(self._config, write_s, pauses=False))
         else:
-            # Snapshots are taken only for checkpoints, and must not become rarer.
+            # Snapshots are taken only for checkpoints, and must not become rarer for a slow disk.
             self.adopt(Interval(self._config.every_s, write_s))
 
     def adopt(self, interval: Interval | None) -> None:
-        """Use this interval, if there is one."""
-        before = self.current
+        """Use this interval for the write times, if there is one."""
         self.current = interval or self.current
-        if self.current.every_s != before.every_s:
-            applied = replace(self.current, every_s=self.every_s)
-            self._announce(Notice("checkpoint_interval", applied.text(), asdict(self.current)))
+        self._announce_change()
+
+    def allow(self, by_rate: Interval | None) -> None:
+        """Use this interval for the failure rate."""
+        self.by_rate = by_rate
+        self._announce_change()
+
+    def _announce_change(self) -> None:
+        before = self._announced
+        now = self._longer
+        if (now.every_s, now.reason) == (before.every_s, before.reason):
+            return
+        self._announced = now
+        text = replace(now, every_s=self.every_s).text()
+        # The interval changes with each change of the rate, so only its first growth is shown.
+        begins_to_grow = now.reason is Reason.FAILURE_RATE and before.reason is not now.reason
+        if begins_to_grow or now.reason is Reason.WRITE_TIME:
+            self._announce(Notice("checkpoint_interval", text, asdict(now)))
+        else:
+            self._job.log.write(IntervalEvent(text=text, data=now))
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +190,9 @@ def advise(config: CheckpointConfig, history: History, every_s: float = 0.0) -> 
     now_s = every_s or config.every_s
     best, now = (lost_share(s, history.cost_s, mtbf_s) for s in (best_s, now_s))
     if now < best * _GAIN_MIN or best_s < _SECONDS_MIN:
+        return ""
+    # The default interval grows by itself, as far as that is safe.
+    if best_s > now_s and follows_writes(config):
         return ""
     return (
         f"a checkpoint costs {history.cost_s:.2g} s and something breaks every {mtbf_s:.0f} s "

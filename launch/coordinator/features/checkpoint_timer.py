@@ -41,7 +41,18 @@ class CheckpointTimer(JobFeature):
         while True:
             while (left_s := began_s + interval.every_s - time.monotonic()) > 0:
                 await asyncio.sleep(min(left_s, _POLL_S))
-            job.input(job.machine.checkpoint_due)
-            began_s = time.monotonic()
+            began_s = time.monotonic() - self.ask(interval.every_s)
             # Other tasks must run even if the interval is shorter than a pass of this loop.
             await asyncio.sleep(0)
+
+    def ask(self, every_s: float) -> float:
+        """Ask for a checkpoint.  Returns how much of the next interval is over already.
+
+        An interval counts from the checkpoint's snapshot, so using an earlier one risks no more.
+        """
+        machine = self._job.machine
+        # If the previous checkpoint is still being written, its age would only hurry a slow disk.
+        is_writing = machine.checkpoint_age_s > 0
+        age_s_max = every_s / 2
+        self._job.input(machine.checkpoint_due, age_s_max)
+        return 0.0 if is_writing else min(machine.checkpoint_age_s, age_s_max)

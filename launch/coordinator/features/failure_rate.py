@@ -22,13 +22,14 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.observations import Observed
 from ftrain.launch.reporting.summary import LaunchSummary
-from ftrain.recovery.protocol.failure_history import FailureHistory
+from ftrain.recovery.protocol.failure_history import FailureHistory, published_mtbf_s
+from ftrain.recovery.protocol.lapses import FINAL
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 HISTORY_FILE = "failure_history.json"
-_LOOK_S = 0.5
+_LOOK_S = 1.0
 _STORE_S = 60.0
 # The nodes get a message when the estimate has changed by this factor.
 _CHANGE_MIN = 1.1
@@ -39,7 +40,7 @@ class JobFailureRate(JobFeature):
 
     ``files`` writes the history to ``directory``.  A missing or damaged one starts anew, which only
     makes the intervals shorter.  ``broadcast`` sends to every connected agent.  ``observed`` knows
-    what the log may have dropped of ``launch``.
+    what the log may have dropped of ``launch``.  ``local_world`` is the number of ranks of a node.
     """
 
     def __init__(
@@ -51,9 +52,12 @@ class JobFailureRate(JobFeature):
         files: FileQueue,
         broadcast: Callable[[Mtbf], None],
         observed: Observed | None = None,
+        local_world: int = 1,
     ) -> None:
-        # The estimate that the nodes were told last.
+        # The newest estimate, and the one that the nodes were told last.
+        self.estimate = NO_MTBF
         self.assumed = NO_MTBF
+        self._local_world = local_world
         self._config = config
         self._machine = machine
         self._launch = launch
@@ -68,6 +72,7 @@ class JobFailureRate(JobFeature):
         # The number of nodes that trained at the previous look, and its time.
         self._training_nodes = 0
         self._looked_s = 0.0
+        self._ended = False
         self._observed = observed or SummaryObservations(launch)
         self._dropped_troubles = Counter(self._observed.current.troubles) - _troubles(launch)
         self._troubles = self._dropped_troubles + _troubles(launch)
@@ -83,7 +88,14 @@ class JobFailureRate(JobFeature):
             job.log.files,
             job.agents.broadcast,
             job.state.observed,
+            job.spec.local_world,
         )
+
+    @property
+    def follows_unsaved_launch(self) -> bool:
+        """Whether the launch that trained before this one lost updates at its end."""
+        launch = self._machine.hard.launch
+        return self.history.after_first_step(launch).cautious_launch == launch
 
     def on_agent(self, node: int) -> None:
         """Tell the node what the others were told."""
@@ -95,7 +107,8 @@ class JobFailureRate(JobFeature):
         self.look(time.monotonic())
 
     def on_end(self, end: EndJob) -> None:
-        """An end that loses updates is a sign of trouble."""
+        """An end that loses updates is a sign of trouble, and the next launch must know of it."""
+        self._ended = True
         self.look(time.monotonic())
 
     async def run(self) -> None:
@@ -108,17 +121,35 @@ class JobFailureRate(JobFeature):
         """Bring the history up to date; also to be called at each change of the job's phase."""
         nodes = len(self._machine.members)
         trained = self.history.after_training(now_s - self._looked_s, self._training_nodes)
-        self.history = self._updated(trained)
+        self.history = self._with_launch(self._updated(trained))
         training = self._machine.phase is Phase.RUNNING and self._machine.hard.incident is None
         self._training_nodes = nodes if training else 0
         self._looked_s = now_s
+        if nodes:
+            self.estimate = self._estimate(nodes)
         if nodes and self._config.snapshot.follows_failures:
-            self._tell(self.history.mtbf(nodes, self._config.checkpoint.mtbf_s))
+            self._tell(self.estimate)
         urgent = self.history != trained or not training
         if self.history != self._stored and (urgent or now_s >= self._stored_s + _STORE_S):
             self._stored = self.history
             self._stored_s = now_s
             self._files.submit(partial(_store, self._path, self.history))
+
+    def _estimate(self, nodes: int) -> Mtbf:
+        # Each rank counts as one GPU.  The published rates leave out preemptions.
+        gpus = nodes * self._local_world
+        published_s = 0.0 if self._config.spot.preemptible else published_mtbf_s(gpus)
+        return self.history.mtbf(nodes, self._config.checkpoint.mtbf_s, published_s)
+
+    def _with_launch(self, history: FailureHistory) -> FailureHistory:
+        """The history with whether this launch would lose updates if it were killed now."""
+        launch = self._machine.hard.launch
+        observed = self._observed.current
+        if observed.first_step is not None:
+            history = history.after_first_step(launch)
+        if self._ended and FINAL not in observed.lapses:
+            history = history.after_saved_end(launch)
+        return history
 
     def _updated(self, history: FailureHistory) -> FailureHistory:
         """An incident without a failed rank or a lost node is a drain, a swap or a resize."""

@@ -4,6 +4,7 @@ from ftrain.launch.coordinator.features.audits import Audits
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.bucket_outage import BucketOutage
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
+from ftrain.launch.coordinator.features.checkpoint_rate import CheckpointRate
 from ftrain.launch.coordinator.features.checkpoint_timer import CheckpointTimer
 from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
 from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
@@ -89,6 +90,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     TimeLimit,
     NoticeDeadline,
     JobFailureRate,
+    CheckpointRate,
     # What the nodes have found out about their state.
     Restores,
     Withdrawals,

@@ -449,10 +449,19 @@ class Membership:
         if self._checkpoints.keep_snapshot(self._phase, version):
             self._advance()
 
-    def checkpoint_due(self) -> None:
-        """The interval is over.  A recovery only delays the checkpoint; one under way counts."""
-        if self._checkpoints.interval_over(self._phase):
+    def checkpoint_due(self, age_s_max: float = 0.0) -> None:
+        """The interval is over.  A recovery only delays the checkpoint; one under way counts.
+
+        A lean job may write a snapshot that it has already, if that is newer than ``age_s_max``.
+        """
+        if self._checkpoints.interval_over(self._phase, age_s_max):
             self._advance()
+
+    @property
+    def checkpoint_age_s(self) -> float:
+        """The training time since the snapshot that is being checkpointed; 0 if there is none."""
+        attempt = self._commit.round
+        return self._checkpoints.age_s(attempt.target) if attempt is not None else 0.0
 
     def request_swap(
         self, node: int, epoch: int, cause: str, *, urgent: bool = False, hung: bool = False

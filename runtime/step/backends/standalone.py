@@ -235,6 +235,8 @@ class StandaloneBackend:
         self._nonce = 0  # in the keys of the store, which torchrun keeps over restarts
         self._looks = Looks(self._config.every_s / 4)
         self._interval = Interval(self._config.every_s)  # rank 0's counts
+        # The launcher may allow a longer interval, because failures are rare.
+        self.allowed_every_s = 0.0
         self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
         self._slots = LocalSlots(note)
         self._engine: CaptureEngine | None = None
@@ -622,7 +624,8 @@ class StandaloneBackend:
         now_s = time.monotonic()
         first = self._environment.rank == 0
         timed = first and not self._config.durable_every_steps
-        late = timed and now_s - self._saved_at > self._interval.every_s
+        every_s = max(self._interval.every_s, self.allowed_every_s)
+        late = timed and now_s - self._saved_at > every_s
         return self._agreement.start_most(
             [
                 int(self.stop_asked),

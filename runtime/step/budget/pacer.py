@@ -103,8 +103,10 @@ class Pacer:
         return due or crossed(durable, previous, step)
 
     def _collides(self, schedule: Schedule, step: int) -> bool:
-        """In lean mode, each snapshot waits for the parity of the one before.  So a regular one is
-        left out within half an interval of a checkpoint's."""
+        """With two slots, a regular snapshot is left out within half an interval of a checkpoint's.
+
+        It would cost another parity round, and each snapshot waits for that of the one before.
+        """
         if schedule.parity_every or schedule.every >= NEVER:
             return False
         near = schedule.every // 2

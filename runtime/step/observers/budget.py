@@ -17,7 +17,7 @@ from ftrain.runtime.step.budget.hook_cost import digest_ns, recording_ns
 from ftrain.runtime.step.budget.stalls import RunQueue, Stall
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
-from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
+from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps, snapshot_cost_s
 from ftrain.snapshot.protocol.costs import RECENT_UPDATES, CostMeter, Costs, Update
 from ftrain.snapshot.protocol.schedule import ScheduleStatus, Wish
 
@@ -226,7 +226,14 @@ class BudgetObserver(StepObserver):
         page, pacer, strategy = self._page, backend.pacer, self._lifecycle.strategy
         groups = len(strategy.groups) if strategy.has_live_copy else 1
         self._mtbf = mtbf = Mtbf(page[Word.MTBF_S], page[Word.NODE_MTBF_S])
-        needs = Needs(pacer.client.needs_parity, pacer.client.lean, groups, mtbf)
+        needs = Needs(
+            pacer.client.needs_parity,
+            pacer.client.lean,
+            groups,
+            mtbf,
+            two_slots=pacer.client.has_two_slots,
+            checkpoint_every_s=page[Word.CHECKPOINT_EVERY_S],
+        )
         parity_every = parity_steps(pacer.every, pacer.parity_every)
         if self._meter.snapshots < _SNAPSHOTS_MIN or (costs := self._meter.costs()) is None:
             return
@@ -239,6 +246,7 @@ class BudgetObserver(StepObserver):
             )
             share = self._budget.share(costs, needs, pacer.every, parity_every) if settled else 0.0
         if share:
+            page[Word.SNAPSHOT_COST_US] = round(1e6 * snapshot_cost_s(costs, needs))
             page[Word.STEP_OVERHEAD_PPM] = round(
                 1e6 * costs.bookkeeping_s / costs.step_s * (1 - share)
             )

@@ -116,3 +116,15 @@ def test_slow_writes_stretch_the_default_interval_which_outlasts_a_restart(tmp_p
     assert launch.shown.count("now written every 600 s (the last one took 60 s)") == 1
     steps = [version.step for version in DurableStore(launch.run_dir / "checkpoints").versions()]
     assert sorted(steps) == [4, 11, 18, 20]
+
+
+@pytest.mark.end_to_end
+def test_rare_failures_lengthen_the_interval_of_ranks_that_write_their_checkpoints(tmp_path):
+    waits = "while step == 5 and session._lifecycle.generation.backend.allowed_every_s < 1800:"
+    script = SLOW_WRITES.replace("total_steps=20", "total_steps=30")
+    script += f"    {waits}\n        time.sleep(0.02)\n"
+    options = ("snapshot=off", "checkpoint.keep_last=9", "checkpoint.mtbf_s=7d")
+    with launched(tmp_path, script, *options, settings=()) as launch:
+        assert launch.wait() == 0, launch.shown
+    steps = [version.step for version in DurableStore(launch.run_dir / "checkpoints").versions()]
+    assert sorted(steps) == [4, 23, 30]

@@ -125,6 +125,43 @@ def test_the_interval_grows_is_kept_over_a_stop_and_shrinks_after_a_kill(tmp_pat
     assert json.loads(path.read_text())["failures"]["count"] == 1
 
 
+def test_costly_checkpoints_are_further_apart_except_after_a_launch_that_was_killed(
+    tmp_path, capsys
+):
+    def interval_and_status(launch):
+        """The first checkpoint is requested, because it would take five minutes to come."""
+        schedule_when(launch, bool)
+        before = len(launch.events("checkpoint_interval"))
+        assert main(["save", str(launch.run_dir)]) == 0
+        event, *_ = wait_for(lambda: launch.events("checkpoint_interval")[before:])
+        capsys.readouterr()
+        assert main(["status", str(launch.run_dir)]) == 0
+        return event["data"], capsys.readouterr().out
+
+    # The run has trained for two hours.
+    (state := tmp_path / "run" / "state").mkdir(parents=True)
+    (state / "failure_history.json").write_text(json.dumps({"trained_node_s": 7200}))
+    with launch_job(tmp_path, "costly", "snapshot.lean=always") as launch:
+        interval, status = interval_and_status(launch)
+        assert 500 <= interval["every_s"] <= 1800
+        assert "following their cost and the failure rate" in status
+        assert "assuming a failure every 47.7 d" in status
+        assert re.search("losing a node now costs .* back to the checkpoint of step", status)
+        wait_for(
+            lambda: f"checkpoints are written every {interval['every_s']:.0f} s" in launch.shown
+        )
+        launch.popen.kill()
+        assert launch.gone_after(10.0)
+
+    with launch_job(tmp_path, "costly", "snapshot.lean=always") as launch:
+        interval, status = interval_and_status(launch)
+        assert (interval["every_s"], interval["reason"]) == (300, "unsaved_launch")
+        assert "every 5.0 min, because the previous launch ended without saving" in status
+        stop(launch)
+        require_plain_weights(launch)
+    assert json.loads((state / "failure_history.json").read_text())["unsaved_launch"] == ""
+
+
 def test_a_bad_batch_is_found_by_a_replay_of_hundreds_of_steps(tmp_path):
     with launch_job(tmp_path, "nan", "checkpoint.mtbf_s=1d", "numerics=skip") as launch:
 

@@ -287,9 +287,11 @@ def test_a_failure_costs_the_steps_since_the_newest_copy_that_survives_it(
 ):
     node = NodeStatus(0, 1, 1, 5, 6, 0, (replace(RANK, **fields),))
     status = protection_status([node], RunSummary.of(log))
+    # The loss of all nodes has a line of its own only if it costs more than that of one.
+    job_loss = CHECKPOINT if SAVED in log and node_loss not in (CHECKPOINT, None) else None
     assert status.lines() == [
-        f"losing a {what} now costs {cost}"
-        for what, cost in (("rank", rank_loss), ("node", node_loss))
+        f"losing {what} now costs {cost}"
+        for what, cost in (("a rank", rank_loss), ("a node", node_loss), ("all nodes", job_loss))
         if cost
     ]
 

@@ -17,18 +17,25 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common import events
 from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE, JobFailureRate
 from ftrain.launch.reporting.summary import RunSummary
-from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory
+from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory, published_mtbf_s
+from ftrain.recovery.protocol.membership.effects import EndJob
 
-HOUR = 3600.0
+HOUR, DAY = 3600.0, 86400.0
 THROTTLED = HardwareFinding("throttling", "GPU 3", "is throttled (temperature)")
 
 
 class Run:
-    """Two nodes and a spare, with the real membership machine."""
+    """Two nodes and a spare, with the real membership machine.
 
-    def __init__(self, directory, *overrides):
-        self.directory, self.config = directory, resolve(list(overrides))
+    Without ``gpus`` they are preemptible, so no published rate applies and only the history counts.
+    """
+
+    def __init__(self, directory, *overrides, gpus=0, launch="a"):
+        spot = () if gpus else ("spot=other",)
+        self.directory, self.config = directory, resolve([*overrides, *spot])
+        self.local_world = max(1, gpus // 2)
         self.job, self.epoch = running(spares=1)
+        self.job.machine._journal.update(launch=launch)
         self.job.say(2)
         log = [
             events.LaunchEvent(launch="a", wall_s=1),
@@ -40,7 +47,7 @@ class Run:
     def new_coordinator(self):
         files = SimpleNamespace(submit=self.write)
         arguments = self.job.machine, self.launch, self.directory, files, self.told.append
-        self.rate = JobFailureRate(self.config, *arguments)
+        self.rate = JobFailureRate(self.config, *arguments, local_world=self.local_world)
         self.wait(0)
 
     def write(self, work):
@@ -82,6 +89,92 @@ def test_the_estimate_is_the_training_time_over_one_more_than_the_failures(tmp_p
     assert run.wait(3 * HOUR - 60) == (2 * HOUR, 4 * HOUR)
     assert run.wait(1e8) == (MTBF_S_MAX, MTBF_S_MAX)
     assert run.counts == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "hours"),
+    [(1, 1145), (8, 1145), (64, 136), (1024, 7.9), (16384, 3.1), (32768, 1.55)],
+)
+def test_the_published_rate_follows_the_number_of_gpus(gpus, hours):
+    assert published_mtbf_s(gpus) == pytest.approx(hours * HOUR, rel=0.005)
+
+
+@pytest.mark.parametrize("gpus", [8, 64, 1024])
+def test_a_new_run_begins_as_without_a_published_rate_and_reaches_it_within_the_hour(
+    tmp_path, gpus
+):
+    run = Run(tmp_path, gpus=gpus)
+    for seconds in (60, 120, 240, 600):
+        assert run.wait(seconds - run.rate.history.trained_node_s / 2) == (seconds, seconds)
+    assert run.wait(3000) == pytest.approx((published_mtbf_s(gpus),) * 2, rel=0.11)
+    assert run.wait(DAY) == pytest.approx((max(published_mtbf_s(gpus), DAY),) * 2, rel=0.11)
+
+
+def assumed(history):
+    mtbf = history.mtbf(1, published_s=published_mtbf_s(8))
+    return mtbf.any_s, mtbf.node_s
+
+
+def test_drills_in_the_first_minutes_are_forgotten():
+    history = FailureHistory()
+    for _ in range(4):
+        history = history.after_training(100, 1).after_failure(node_lost=True)
+    history = history.after_training(100, 1)
+    assert assumed(history) == (100, 100)
+    assert min(assumed(history.after_training(HOUR - 500, 1))) > 8 * DAY
+    assert assumed(history.after_training(2 * HOUR, 1)) == (published_mtbf_s(8),) * 2
+
+
+def test_one_failure_refutes_nothing_and_further_ones_replace_the_published_rate():
+    history, found = FailureHistory().after_training(2 * HOUR, 1), []
+    for _ in range(12):
+        history = history.after_failure(node_lost=False)
+        assert assumed(history.after_training(60, 1))[0] == 120
+        history = history.after_training(2 * HOUR, 1)
+        found.append(assumed(history))
+    assert found[0] == (published_mtbf_s(8),) * 2
+    assert all(2 * HOUR <= any_s <= 6 * HOUR for any_s, _ in found[1:])
+    assert found[-1] == pytest.approx((2 * HOUR * 13 / 11, published_mtbf_s(8)))
+
+
+def test_a_fault_that_keeps_returning_does_not_hide_in_a_long_history():
+    history = FailureHistory().after_training(30 * DAY, 1)
+    for _ in range(2):
+        history = history.after_failure(node_lost=False).after_training(2 * HOUR, 1)
+    assert assumed(history)[0] == 8 * HOUR
+
+
+def test_a_stated_time_replaces_the_published_rate_for_node_losses_too(tmp_path):
+    assert Run(tmp_path, "checkpoint.mtbf_s=8h", gpus=8).wait(2 * HOUR) == (8 * HOUR, 8 * HOUR)
+
+
+def test_a_launch_knows_whether_the_last_one_that_trained_has_ended_unsaved(tmp_path):
+    def launch(name, *, trains=True, end="killed"):
+        run = Run(tmp_path / "missing", launch=name)
+        run.directory, run.launch.account.running_s = tmp_path, int(trains)
+        run.new_coordinator()
+        if end == "unsaved":
+            lapse = {"tier": "final", "step": 9, "saved_step": 1, "at_risk_steps": 8}
+            run.launch.add(events.parse_event({"kind": "lapse", "data": lapse | {"at_risk_s": 8}}))
+        follows = run.rate.follows_unsaved_launch
+        if end != "killed":
+            run.rate.on_end(EndJob(1, "for any cause"))
+        return follows
+
+    assert not launch("a", end="saved")
+    assert not launch("b")
+    assert launch("c", trains=False, end="saved")
+    assert launch("d", end="unsaved")
+    assert launch("e", end="saved")
+    assert not launch("f")
+
+
+def test_the_history_of_an_earlier_release_is_continued(tmp_path):
+    stored = '{"trained_node_s":72000,"failures":{"count":4,"newest_node_s":7200}}'
+    (tmp_path / HISTORY_FILE).write_text(stored)
+    run = Run(tmp_path, gpus=8)
+    assert run.wait(0) == pytest.approx((10 * HOUR / 3, published_mtbf_s(8)))
+    assert not run.rate.follows_unsaved_launch
 
 
 def test_a_failure_counts_once_although_its_node_is_missed_later_by_a_new_coordinator(tmp_path):
@@ -186,6 +279,8 @@ def test_an_explicit_budget_or_schedule_assumes_no_failure_rate(tmp_path, settin
 
 def test_a_healthy_day_costs_few_messages_and_a_write_a_minute(tmp_path):
     run = Run(tmp_path)
+    assert run.writes == 1  # that this launch has begun to train
+    run.writes = 0
     run.wait(24 * HOUR, looks=24 * 360)
     assert len(run.told) < 100
     assert run.writes <= 24 * 60

@@ -1,7 +1,7 @@
 """A DDP job that meets a fault 200 steps after a snapshot.
 
 Its argument is the fault: none, kill, or nan for a bad batch.  Long before that batch, some
-logged losses are NaN and do no harm.
+logged losses are NaN and do no harm.  With `costly` there is no fault, and snapshots are slow.
 """
 
 import os
@@ -31,17 +31,27 @@ def loss_of(model, step):
     return (model(x) - x.roll(1, 1)).square().mean()
 
 
+class SlowState:
+    def state_dict(self):
+        time.sleep(0.1)
+        return {}
+
+    def load_state_dict(self, state):
+        assert state == {}
+
+
 def main(fault):
     dist.init_process_group("gloo")
     layer, optimizer = build()
     model = torch.nn.parallel.DistributedDataParallel(layer)
-    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**7)
+    state = {"slow": SlowState()} if fault == "costly" else {}
+    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**7, **state)
     at = Path("fault")
     for step, _ in session.steps():
         page = session._lifecycle.generation.page  # a rollback in place replaces it
         time.sleep(0.25 if fault == "none" else 0.005)
         loss = loss_of(model, step)
-        if dist.get_rank() == 1 and fault != "none":
+        if dist.get_rank() == 1 and fault in ("kill", "nan"):
             if not at.exists() and step - page[Word.KEPT_STEP] == GAP < page[Word.SNAPSHOT_EVERY]:
                 at.write_text(str(step))
                 if fault == "kill":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftrain.comms.protocol.messages import NodeReport, Repair, VersionId
+from ftrain.comms.protocol.messages import MemoryLevel, NodeReport, Repair, VersionId
 from ftrain.recovery.protocol.membership import step_down
 from ftrain.recovery.protocol.membership.effects import Discard
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit, due
@@ -137,17 +137,39 @@ class Checkpoints:
         self.commit.awaited = version
         return self._serve_awaited(phase)
 
-    def interval_over(self, phase: Phase) -> bool:
-        """A timed checkpoint is due.  One under way counts, and a recovery only delays it."""
+    def interval_over(self, phase: Phase, age_s_max: float = 0.0) -> bool:
+        """A timed checkpoint is due.  One under way counts, and a recovery only delays it.
+
+        A lean job may write a snapshot that it has already, if that is newer than ``age_s_max``.
+        """
         nodes = self._nodes
         if self.commit.busy(nodes.reached_step, preempt=True):
             return False
         # While the slots are busy, a newer snapshot would have to wait for one.
         hard = self._journal.hard
         busy = step_down.slots_are_busy(hard, nodes.member_reports(), nodes.committed.newest)
-        if busy and self.save_newest(phase):
+        if (busy or self._has_recent_snapshot(age_s_max)) and self.save_newest(phase):
             return False
         return self.request(phase, kept=True)
+
+    def _has_recent_snapshot(self, age_s_max: float) -> bool:
+        """Whether a lean job is in the first half of a snapshot interval.
+
+        A new snapshot would then cost one more parity round.  In the second half it costs none,
+        because the ranks leave out the regular snapshot that follows it.
+        """
+        newest = self._nodes.committed.newest
+        if self._journal.hard.memory > MemoryLevel.LEAN or newest is None:
+            return False
+        reports = self._nodes.member_reports()
+        every = max((report.protection.snapshot_steps for report in reports), default=0)
+        age_steps = self._nodes.reached_step - newest.step
+        return 2 * age_steps < every and self.age_s(newest) < age_s_max
+
+    def age_s(self, version: VersionId) -> float:
+        """The training time since ``version``; 0 if the ranks have not passed it."""
+        step_s = max((report.step_s for report in self._nodes.member_reports()), default=0.0)
+        return max(0, self._nodes.reached_step - version.step) * step_s
 
     def save_newest(self, phase: Phase) -> bool:
         """Checkpoint the snapshot that the nodes hold now."""
