@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 from common import print_table, write_results
 from loss_model import periodic_loss_share
-from when_it_pays import HOUR, LAUNCHER_CORES, Figures, stored
+from when_it_pays import HOUR, LAUNCHER_CORES, Figures, default_interval_s, stored
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.capture.live_parts import live_parts
@@ -58,7 +58,7 @@ def losses(lifetime_h: float, *, costly: bool) -> dict[str, float]:
 
     def every_s(notice_s: float) -> float:
         wanted_s = upload_interval_s(job.write_s, cpu_s, lifetime_s, notice_s)
-        return min(wanted_s, job.checkpoint_every_s)
+        return min(wanted_s, default_interval_s(job.write_s))
 
     notice_s = SPOT_NOTICE_S["ec2"]
     noticed = fixed + save_s / every_s(notice_s)

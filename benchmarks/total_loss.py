@@ -25,6 +25,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
@@ -47,7 +48,7 @@ from ftrain.launch.common.formatting import age_text
 from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE
 from ftrain.launch.reporting.schedule import schedule_text
 from ftrain.launch.reporting.status import read_status
-from ftrain.recovery.protocol.failure_history import FailureHistory
+from ftrain.recovery.protocol.failure_history import FailureHistory, published_mtbf_s
 
 NAME = "total_loss"
 JOB = Path(__file__).with_name("total_loss_job.py")
@@ -192,7 +193,9 @@ def jobs(costs: Record, collectives: int = 1, node_cores: float = NODE_CORES) ->
         )
         for arm in ("ftrain", "dcp")
     )
-    return ours, dcp
+    return replace(
+        ours, checkpoints_follow_rate=True, published_mtbf_s=published_mtbf_s(NODES)
+    ), dcp
 
 
 def measure_healthy(ours: Job) -> Record:

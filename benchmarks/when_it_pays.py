@@ -13,31 +13,34 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # ftrain need not be installed
 
-from loss_model import Job, adaptive_loss_s, periodic_loss_share, typical_failures
+from loss_model import Job, expected_share, periodic_loss_share
 
 from ftrain.checkpoint.interval import Interval, best_interval_s
 from ftrain.comms.protocol.messages import MemoryLevel
 from ftrain.configs.schema import FtrainConfig
+from ftrain.recovery.protocol.failure_history import published_mtbf_s
 from ftrain.snapshot.protocol.memory_plan import Room, SlotRules, StateSize, plan_memory
 
 CONFIG = FtrainConfig()
 HOUR = 3600.0
-SIZES = (8, 64, 1024, 16384)  # GPUs; the next three lines have a figure for each
-MTBF_H = (1145, 143, 7.9, 3.1)
-RESTART_S = (100, 80, 300, 648)
+COLUMNS = (8, 64, 256, 1024, 16384)  # GPUs
+RUNS_S = {"month": 30 * 24 * HOUR, "day": 24 * HOUR}  # of training
+SIZES = (8, 64, 1024, 16384)  # GPUs; the next four lines have a figure for each
+RESTART_S = (100, 80, 300, 65)
+QUEUE_S = (120, 120, 120, 703)
 SLOW_SAVE_S = (6.3, 6.3, 16.5, 16.5)
-LOAD_SHARE = 0.35  # of a restart
+LOAD_SHARE = (0.03, 0.35, 0.35, 0.35)  # of a restart
 NODES_PER_SPARE = 128
 NCCL_TIMEOUT_S = 600.0  # torch's default
 NCCL_STALL_S = 33.0  # ftrain's timeout for a collective between hosts, which covers NCCL's retries
 GPU_COPY_GB_PER_S = 55.2  # "On a GPU" in docs/reference/benchmarks.md
 LINK_SHARE = 0.9  # of the line rate that TCP delivers
-FAILURES = 40  # in the calculated run
 FREE_PARITY_S = 1e-4  # to the model, a cost of 0 would mean no parity
 
 
@@ -50,6 +53,7 @@ STAGES = stored("data_path")["stages"]  # for each GB of a node's state
 QUIET = stored("total_loss")["costs"]["quiet"]["300"]  # a job with 300 collectives in a step
 STEP_COST_S = QUIET["ftrain"]["step_s"] - QUIET["dcp"]["step_s"]
 LAUNCHER_CORES = QUIET["ftrain"]["launcher_cores"] / 2  # on each of that job's two nodes
+OLDER_NCCL_S = 0.0
 
 
 def by_size(figures: Sequence[float], gpus: int) -> float:
@@ -85,21 +89,29 @@ class Figures:
     step_s: float = figure(2.5, "assumed", "time of a step", most=600)
     spares: int = figure(lambda f: f.nodes // NODES_PER_SPARE, "assumed", "idle nodes", 0)
     mtbf_h: float = figure(
-        lambda f: by_size(MTBF_H, f.gpus) * min(1, SIZES[-1] / f.gpus),
+        lambda f: published_mtbf_s(f.gpus) / HOUR,
         "published",
         "hours of training between the job's failures",
         least=0.01,
         most=10_000,
     )
     node_share: float = figure(0.78, "assumed", "share of failures that lose a node", 0, 1)
+    beyond_parity_share: float = figure(
+        0.02, "assumed", "share of node losses that parity does not cover", 0, 1
+    )
     hang_share: float = figure(0.5, "assumed", "share of failures that need a timeout", 0, 1)
     timeout_s: float = figure(60, "assumed", "collective timeout of the tuned torchrun job", 0)
-    queue_s: float = figure(120, "published", "wait for the scheduler after a requeue", 0)
+    queue_s: float = figure(
+        lambda f: by_size(QUEUE_S, f.gpus), "published", "time that a requeue adds to a restart", 0
+    )
     restart_s: float = figure(
         lambda f: by_size(RESTART_S, f.gpus), "published", "torchrun's start until it trains", 0
     )
     load_s: float = figure(
-        lambda f: LOAD_SHARE * f.restart_s, "assumed", "part of that which loads the checkpoint", 0
+        lambda f: by_size(LOAD_SHARE, f.gpus) * f.restart_s,
+        "assumed",
+        "part of that which loads the checkpoint",
+        0,
     )
     setup_s: float = figure(
         lambda f: f.restart_s - f.load_s, "assumed", "ftrain's restart without the restore", 0
@@ -117,8 +129,11 @@ class Figures:
         "time for which a snapshot blocks training",
     )
     step_cost_s: float = figure(STEP_COST_S, "measured", "time that ftrain adds to a step", 0)
+    older_nccl_s: float = figure(
+        OLDER_NCCL_S, "measured", "time that a step takes besides with the older NCCL backend", 0
+    )
     checkpoint_every_s: float = figure(
-        lambda f: default_interval_s(f.write_s), "ftrain's default", "ftrain's checkpoint.every_s"
+        0, "ftrain's default", "ftrain's checkpoint.every_s; 0: ftrain chooses it", 0
     )
 
     def __post_init__(self) -> None:
@@ -130,7 +145,7 @@ class Figures:
             raise ValueError(f"--load-s is a part of --restart-s, which is {self.restart_s:.0f}")
         if self.slow_save_s < self.save_s:
             raise ValueError(f"--slow-save-s must be at least --save-s, which is {self.save_s:g}")
-        if self.checkpoint_every_s < self.write_s:
+        if 0 < self.checkpoint_every_s < self.write_s:
             raise ValueError(
                 f"--checkpoint-every-s must be at least --write-s, which is {self.write_s:g}"
             )
@@ -181,7 +196,7 @@ INPUTS = fields(Figures)[1:]
 
 
 def default_interval_s(write_s: float) -> float:
-    """The checkpoint interval that ftrain chooses for this write time."""
+    """The shortest checkpoint interval that ftrain chooses for this write time."""
     config = CONFIG.checkpoint
     return max(write_s, Interval(config.every_s).after_write(config, write_s, pauses=False).every_s)
 
@@ -228,7 +243,9 @@ def ftrain_pause_s(job: Figures) -> float:
 
 def ftrain_costs(job: Figures, *, costly: bool) -> Job:
     """The model's job, without pauses.  ``costly``: training needs all of the CPU cores."""
-    lean = job.has_parity and job.memory_level() == MemoryLevel.LEAN
+    two_slots = job.memory_level() <= MemoryLevel.LEAN
+    lean = job.has_parity and two_slots
+    checkpoint_every_s = job.checkpoint_every_s or default_interval_s(job.write_s)
     round_s = job.duration_s("Parity, 1 of 8") if job.has_parity else 0.0
     parity_s = job.cpu_s("Parity, 1 of 8") if costly else FREE_PARITY_S
     return Job(
@@ -238,31 +255,49 @@ def ftrain_costs(job: Figures, *, costly: bool) -> Job:
         bookkeeping_s=job.step_cost_s,
         checkpoint_s=costly * job.cpu_s("Write a checkpoint"),
         # A lean node takes no snapshot during a round, not even for a checkpoint.
-        checkpoint_every_s=max(job.checkpoint_every_s, job.step_s, lean * round_s),
+        checkpoint_every_s=max(checkpoint_every_s, job.step_s, lean * round_s),
         launcher_share=costly * LAUNCHER_CORES / job.cores,
         parity_lag_s=round_s,
         checkpoint_lag_s=job.write_s,
         lean=lean,
         node_loss_needs_checkpoint=not job.has_parity,
+        two_slots=two_slots,
+        beyond_parity_share=job.beyond_parity_share,
+        scrub_s=costly * job.has_parity * job.cpu_s("Scrub"),
+        checkpoints_follow_rate=not job.checkpoint_every_s,
+        published_mtbf_s=published_mtbf_s(job.gpus),
     )
 
 
-def ftrain_share(job: Figures, *, costly: bool) -> float:
-    """The loss with the intervals that ftrain's own rules choose from the run's failures."""
-    failures = typical_failures(job.mtbf_s, FAILURES, job.node_share)
-    end_s = failures[-1][0] + job.step_s
-    training_share = adaptive_loss_s(ftrain_costs(job, costly=costly), failures, end_s) / end_s
+# Both NCCL backends have the same intervals.
+_expected_share = cache(expected_share)
+
+
+def ftrain_share(
+    job: Figures, *, costly: bool, run_s: float = RUNS_S["month"], older_nccl: bool = False
+) -> float:
+    """The loss of a new run, with the intervals that ftrain's own rules choose."""
+    costs = ftrain_costs(job, costly=costly)
+    training_share = _expected_share(costs, job.mtbf_s, job.node_share, run_s)
+    training_share += older_nccl * job.older_nccl_s / job.step_s
     return paid_share(job, training_share, ftrain_pause_s(job), job.spares)
 
 
-ROWS: dict[tuple[str, str], Callable[[Figures], float]] = {
-    ("Cheap", "torchrun, hourly"): lambda job: hourly_share(job, job.save_s),
-    ("Cheap", "torchrun, tuned"): lambda job: tuned_share(job, job.save_s),
-    ("Cheap", "ftrain"): lambda job: ftrain_share(job, costly=False),
-    ("Costly", "torchrun, hourly"): lambda job: hourly_share(job, job.slow_save_s),
-    ("Costly", "torchrun, tuned"): lambda job: tuned_share(job, job.slow_save_s),
-    ("Costly", "ftrain"): lambda job: ftrain_share(job, costly=True),
-}
+def result_rows(*, costly: bool) -> dict[str, Callable[[Figures], float]]:
+    """The function for each row.  torchrun's loss does not depend on the length of the run."""
+
+    def save_s(job: Figures) -> float:
+        return job.slow_save_s if costly else job.save_s
+
+    found: dict[str, Callable[[Figures], float]] = {
+        "torchrun, hourly": lambda job: hourly_share(job, save_s(job)),
+        "torchrun, tuned": lambda job: tuned_share(job, save_s(job)),
+    }
+    for run, run_s in RUNS_S.items():
+        share = partial(ftrain_share, costly=costly, run_s=run_s)
+        found[f"ftrain, a {run}"] = share
+        found[f"ftrain, a {run}, older NCCL"] = partial(share, older_nccl=True)
+    return found
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -288,7 +323,11 @@ def report(jobs: Sequence[Figures], given: Sequence[str]) -> str:
         values = [getattr(job, one.name) for job in jobs]
         cells = [f"{value:.3g}" if value < 1000 else f"{value:.0f}" for value in values]
         inputs.append([flag(one.name), *cells, origin])
-    results = [[*names, *(f"{100 * row(job):.1f}" for job in jobs)] for names, row in ROWS.items()]
+    results = [
+        [saves, name, *(f"{100 * row(job):.2f}" for job in jobs)]
+        for saves in ("Cheap", "Costly")
+        for name, row in result_rows(costly=saves == "Costly").items()
+    ]
     parts = [table(["Input", *sizes, "Origin"], inputs)]
     parts.append(table(["Saves", "GPU time lost, %", *sizes], results))
     if any(job.nodes > 1 and not job.has_parity for job in jobs):
@@ -317,7 +356,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Print the tables for the given figures."""
     parser = argparse.ArgumentParser(description=__doc__)
     sizes = number(True, 1, 1e6)
-    parser.add_argument("--gpus", type=sizes, nargs="+", default=SIZES, help="a column for each")
+    parser.add_argument("--gpus", type=sizes, nargs="+", default=COLUMNS, help="a column for each")
     for one in INPUTS:
         about = one.metadata
         default = "calculated" if callable(about["default"]) else f"{about['default']:.4g}"

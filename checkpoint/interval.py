@@ -40,7 +40,7 @@ class Reason(StrEnum):
         return {
             Reason.WRITE_TIME: "following their write time",
             Reason.FAILURE_RATE: "following their cost and the failure rate",
-            Reason.PREEMPTIBLE: "because the machines may be preempted",
+            Reason.PREEMPTIBLE: "or more often, because the machines may be preempted",
             Reason.UNSAVED_LAUNCH: "because the previous launch ended without saving",
             Reason.SETTING: "because of the snapshot, upload or retention intervals that are set",
         }[self]

@@ -7,11 +7,13 @@ import shlex
 import subprocess
 import sys
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
 import msgspec
 import pytest
+from test_checkpoint_rate import lean_steps
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/reference/when_it_pays.md").read_text()
@@ -52,15 +54,16 @@ def printed(script, capsys):
     return run
 
 
+@pytest.mark.slow
 def test_the_page_has_the_printed_results_and_inputs(printed):
     output = printed()
-    assert len(results(output)) == 7
+    assert len(results(output)) == 13
     assert results(PAGE) == results(output)
-    inputs = {row[0]: row[1:5] for row in rows(output)}
+    inputs = {row[0]: row[1:6] for row in rows(output)}
     on_page = [row for row in rows(PAGE) if "`--" in row[0]]
-    assert len(on_page) == 15
+    assert len(on_page) == 17
     for name, *values, _origin in on_page:
-        assert values * (4 // len(values)) == inputs[name.split("`")[1]], name
+        assert values * (5 // len(values)) == inputs[name.split("`")[1]], name
 
 
 @pytest.mark.slow
@@ -83,6 +86,7 @@ def test_the_pages_statements_follow_from_the_model(script, printed):
     assert gain(1024, costly=False) == pytest.approx(gain(1024, costly=False, spares=0), abs=0.001)
 
 
+@pytest.mark.slow
 def test_the_pages_command_uses_the_given_figures(printed):
     (arguments,) = re.findall(r"when_it_pays\.py (--.*)", PAGE)
     output = printed(arguments)
@@ -91,11 +95,12 @@ def test_the_pages_command_uses_the_given_figures(printed):
     assert results(output)[1:] != results(printed("--gpus 256"))[1:]
 
 
+@pytest.mark.slow
 def test_the_script_needs_only_msgspec(tmp_path):
     (tmp_path / "msgspec").symlink_to(Path(msgspec.__file__).parent)
     command = [sys.executable, "-S", ROOT / "benchmarks/when_it_pays.py", "--gpus=1024"]
     output = subprocess.check_output(command, env={"PYTHONPATH": str(tmp_path)}, text=True)
-    assert len(results(output)) == 7
+    assert len(results(output)) == 13
 
 
 def test_both_systems_follow_young_if_only_saves_cost_time(script):
@@ -116,33 +121,48 @@ def test_hourly_checkpoints_agree_with_a_simulation(script):
         life_s, now_s = chance.expovariate(1 / job.mtbf_s), 0.0
         while (now_s := now_s + HOUR + 16.5) + 67 <= life_s:
             kept_s += HOUR
-        wall_s += life_s + 600 * (chance.random() < 0.5) + 120 + 648
+        wall_s += life_s + 600 * (chance.random() < 0.5) + 768
     assert script.hourly_share(job, 16.5) == pytest.approx(1 - kept_s / wall_s, rel=0.01)
 
 
 @pytest.mark.parametrize("parity_every_s", [40, 200, 2000])
-@pytest.mark.parametrize("mode", ["all slots", "lean", "no parity"])
+@pytest.mark.parametrize("mode", ["all slots", "no parity"])
 def test_a_lost_nodes_recomputation_agrees_with_a_simulation(model, mode, parity_every_s):
     job = model.Job(1, 1, 1, checkpoint_every_s=300, parity_lag_s=11, checkpoint_lag_s=67)
-    job = replace(job, lean=mode == "lean", node_loss_needs_checkpoint=mode == "no parity")
+    job = replace(job, node_loss_needs_checkpoint=mode == "no parity")
     copies = [(300, 67)]  # the interval of each kind, and its lag
     if mode != "no parity":
         copies.append((parity_every_s, 11))
-    if mode == "lean":
-        copies[0] = (300, 11)
     chance = random.Random(2)
     ages_s = [min(lag + every * chance.random() for every, lag in copies) for _ in range(20_000)]
     assert job.failure_s(True, 10, parity_every_s) == pytest.approx(fmean(ages_s), rel=0.015)
 
 
 @pytest.mark.slow
-def test_a_few_typical_failures_stand_for_many_random_ones(model, script):
-    job = script.Figures(1024)
-    end_s = 1000 * job.mtbf_s
-    failures = model.random_failures(job.mtbf_s, end_s, job.node_share, 3)
-    share = model.adaptive_loss_s(script.ftrain_costs(job, costly=True), failures, end_s) / end_s
-    expected = script.paid_share(job, share, script.ftrain_pause_s(job), job.spares)
-    assert script.ftrain_share(job, costly=True) == pytest.approx(expected, rel=0.03)
+@pytest.mark.parametrize("every_s", [14, 37, 60, 70, 83, 100, 130, 450])
+def test_lean_modes_shared_snapshots_agree_with_the_products_rules(model, tmp_path, every_s):
+    snapshots, checkpoints = lean_steps(tmp_path, every_s, 100)
+    job = model.Job(1, 0, lean=True, checkpoint_every_s=100)
+    rounds = replace(job, parity_s=1).saving_share(every_s, every_s)
+    assert rounds == pytest.approx((len(snapshots) - 1) / snapshots[-1], rel=0.06)
+    writes = replace(job, checkpoint_s=1).saving_share(every_s, every_s)
+    assert writes == pytest.approx((len(checkpoints) - 1) / checkpoints[-1], rel=0.16)
+    age_s = (
+        sum((later - earlier) ** 2 / 2 for earlier, later in pairwise(snapshots)) / snapshots[-1]
+    )
+    assert job.failure_s(True, every_s, every_s) == pytest.approx(age_s, rel=0.07)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("gpus", "days", "runs"), [(8, 30, 400), (1024, 1, 200), (1024, 30, 8)])
+def test_a_few_typical_runs_stand_for_many_random_ones(model, script, gpus, days, runs):
+    job, run_s = script.Figures(gpus), days * 24 * HOUR
+    costs = script.ftrain_costs(job, costly=True)
+    each = (model.random_failures(job.mtbf_s, run_s, job.node_share, n) for n in range(runs))
+    share = fmean(model.adaptive_loss_s(costs, failures, run_s) for failures in each) / run_s
+    assert model.expected_share(costs, job.mtbf_s, job.node_share, run_s) == pytest.approx(
+        share, rel=0.06
+    )
 
 
 def test_a_spare_beside_one_node_doubles_the_bill(script):
@@ -157,6 +177,7 @@ def test_without_a_spare_a_lost_node_waits_for_the_scheduler(script):
     assert script.ftrain_pause_s(replace(job, spares=1)) == pytest.approx(52 + rebuild_s, abs=2)
 
 
+@pytest.mark.slow
 def test_the_output_says_if_parity_does_not_fit(printed):
     assert "Parity does not fit" in printed("--gpus 16 --state-gb 420")
     assert "Parity does not fit" not in printed("--gpus 16")
@@ -173,7 +194,7 @@ def test_the_output_says_if_parity_does_not_fit(printed):
 )
 def test_extreme_figures_give_percentages(printed, arguments):
     shares = [float(row[2]) for row in results(printed(arguments))[1:]]
-    assert len(shares) == 6
+    assert len(shares) == 12
     assert all(0 <= share <= 100 for share in shares)
 
 

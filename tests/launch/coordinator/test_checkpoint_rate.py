@@ -152,7 +152,7 @@ def test_five_minutes_stay_and_the_status_says_why(tmp_path, cause, words):
     assert run.status == []
     assert run.every_s(2.0) == 300
     (line,) = run.status
-    assert line.startswith("checkpoints every 5.0 min, because")
+    assert line.startswith("checkpoints every 5.0 min, ")
     assert words in line
     assert run.told == run.job.announced == []
 
