@@ -132,7 +132,12 @@ class Agent:
         ranks, snapshots = self._ranks, self._snapshots
         self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
         self._coordinator.on_save = lambda order: ranks.order_checkpoint(order.step)
-        self._effects: dict[type, Callable[[Any], None]] = {
+        self._effects = self._make_effects()
+
+    def _make_effects(self) -> dict[type, Callable[[Any], None]]:
+        ranks = self._ranks
+        snapshots = self._snapshots
+        return {
             ForkRanks: self._fork,
             UpdatePeers: ranks.update_peers,
             KillRanks: ranks.kill,
