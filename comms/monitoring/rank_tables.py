@@ -15,6 +15,7 @@ from typing import Any
 
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import (
+    UNNAMED,
     GroupProgress,
     PendingCollective,
     ReplicaDigest,
@@ -33,6 +34,7 @@ OPERATIONS = (
     "barrier",
     "send",
     "recv",
+    UNNAMED,
 )
 GROUPS_MAX = 128
 COLLECTIVES_KEPT = 512
@@ -105,7 +107,7 @@ class RankTables:
         )
         self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2q?7x")
         self._read = _Table(
-            page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, f"{_GROUP_ROW}6q"
+            page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, f"{_GROUP_ROW}3q4?4x"
         )
         self._digests = _Table(page, Word.DIGESTS_RECORDED, self._read.end, 64, "5qi?3x")
         self._steps_read = self._digests_read = 0
@@ -169,7 +171,7 @@ class RankTables:
                 flags = one.awaited, bool(one.first_use), one.presumed
                 pending = (one.sequence, OPERATIONS.index(one.operation), one.nbytes, *flags)
             fields = astuple(group)
-            rows.append((*fields[:4], group.retry_s or 0, *fields[4:9], *pending))
+            rows.append((*fields[:4], group.retry_s or 0, *fields[4:9], *pending, group.counted))
         # The same bytes are not written again, because the agent may be reading them.
         if rows != list(self._read.rows()):
             self._read.rewrite(rows)
@@ -200,13 +202,16 @@ class RankTables:
 
     def groups(self) -> tuple[GroupProgress, ...]:
         """The rank's counts in each group."""
-        read = (replace(_group_progress(row), from_torch=True) for row in self._read.rows())
+        read = (
+            replace(_group_progress(row), from_torch=True, counted=row[16])
+            for row in self._read.rows()
+        )
         return *(_group_progress(row) for row in self._groups.rows()), *read
 
     def pending(self) -> tuple[PendingCollective, ...]:
         """The oldest pending operation of each group."""
         read = (
-            PendingCollective(row[0], row[10], OPERATIONS[row[11]], row[12], *map(bool, row[13:]))
+            PendingCollective(row[0], row[10], OPERATIONS[row[11]], row[12], *row[13:16])
             for row in self._read.rows()
             if row[10]
         )

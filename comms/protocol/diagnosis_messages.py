@@ -67,6 +67,7 @@ class GroupProgress:
     bytes_per_s: int = 0  # the highest throughput so far, a lower bound; 0: unknown
     from_torch: bool = False  # numbered by torch's flight recorder, and not by ftrain
     retry_s: int | None = None  # NCCL's retry time; 0: another backend, or one host; None: unknown
+    counted: bool = False  # numbered by the backend, which does not tell the order among groups
 
     @property
     def entered(self) -> int:
@@ -80,7 +81,7 @@ class PendingCollective:
 
     group: int
     sequence: int  # from 1, in its group
-    operation: str
+    operation: str  # UNNAMED: unknown, and so is its size
     nbytes: int
     awaited: bool = True  # False: asynchronous, and the script has not waited for it yet
     first_use: bool | None = None  # of its kind in its group, on a GPU; None: in an older log
@@ -226,6 +227,7 @@ class RestartOrder:
     cut_off: tuple[tuple[str, str], ...] = ()
 
 
+UNNAMED = "collective"  # as an operation: only its sequence number is known
 NCCL_RETRIES_FOR_EVER = 2**31 - 1  # as a retry time
 FIRST_COMPARISONS = 3  # of replicas, in the first steps: one may be a local-SGD average
 PROBE_BYTES = 1024 * 1024

@@ -29,11 +29,12 @@ def test_collectives_are_recorded_without_the_flight_recorder(tmp_path, backend)
 
 
 @pytest.mark.gpus(2)
-@pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
-def test_the_flight_recorder_explains_steps_that_are_not_timed(tmp_path):
+@pytest.mark.parametrize("entries", ["2000", "1048576"])
+def test_the_flight_recorder_explains_steps_that_are_not_timed(tmp_path, entries):
     paths = [*filter(None, [os.environ.get("PYTHONPATH")]), str(GPU_SCRIPTS)]
     job = str(Path(JOB).with_name("sampled_job.py"))
-    run_two_ranks(tmp_path, job, "nccl", os.environ | {"PYTHONPATH": os.pathsep.join(paths)})
+    variables = {"PYTHONPATH": os.pathsep.join(paths), "TORCH_FR_BUFFER_SIZE": entries}
+    run_two_ranks(tmp_path, job, "nccl", os.environ | variables)
 
 
 def run_two_ranks(folder, job, backend, environment):

@@ -9,6 +9,7 @@ import pytest
 from ftrain.comms import wire
 from ftrain.comms.protocol.diagnosis_messages import (
     CUT,
+    UNNAMED,
     GroupProgress,
     PendingCollective,
     ProbeOrder,
@@ -790,6 +791,65 @@ def test_a_collective_that_gpus_may_not_have_reached_hangs_only_if_no_rank_works
     job.stall(8, *(presumed(stalled(rank, waits="all_reduce", world=2)) for rank in (0, 1)))
     assert len(job.verdicts) == verdicts
     assert all(one.text.endswith("unless a GPU is stuck just before it") for one in job.verdicts)
+
+
+def counted(state):
+    """As sequence numbers show it."""
+    state = presumed(state)
+    return replace(state, groups=tuple(replace(one, counted=True) for one in state.groups))
+
+
+def unnamed(rank, enqueued=7, **fields):
+    return counted(stalled(rank, enqueued, waits=UNNAMED, nbytes=0, **fields))
+
+
+def test_a_stuck_gpu_is_named_without_the_name_of_the_collective():
+    job = Job(3)
+    job.train(10)
+    behind = counted(stalled(2, 6, world=3))
+    behind = replace(behind, groups=(replace(behind.groups[0], enqueued=7, ahead=1),))
+    job.stall(4, unnamed(0, world=3), unnamed(1, world=3), behind)
+    assert job.only().ranks == (2,)
+    assert "stuck: no progress" in job.only().text
+    assert "before collective 7" in job.only().text
+
+
+def test_a_collective_of_unknown_size_gets_user_warn_s():
+    for seconds, verdicts in ((29, 0), (32, 1)):
+        job = Job(2)
+        job.train(10)
+        job.stall(seconds, unnamed(0, world=2), unnamed(1, world=2))
+        assert len(job.verdicts) == verdicts
+    assert job.only().syndrome == "communication_hang"
+    assert "detection.user_warn_s" in job.only().text
+
+
+def test_an_unnamed_collective_is_no_mismatch():
+    job = Job(3)
+    job.train(10)
+    job.stall(8, unnamed(0, world=3), counted(stalled(1, waits="broadcast", world=3)))
+    assert job.verdicts == []
+
+
+def test_a_counted_collective_may_be_queued_behind_a_wait_in_another_group():
+    """Rank 0 waits for rank 2, whose host evaluates, and has enqueued a collective with rank 1."""
+    job = Job(3)
+    job.train(10)
+    first, second = (counted(stalled(rank, waits="all_reduce", world=2)) for rank in (0, 1))
+    pair = GroupProgress(2, 0, 2, 2, 5, 4, from_torch=True, retry_s=0, counted=True)
+    waits = PendingCollective(2, 5, "all_reduce", 64, first_use=False, presumed=True)
+    first = replace(first, groups=(*first.groups, pair), pending=(*first.pending, waits))
+    third = StalledRank(rank=2, stalled_s=0, groups=(replace(pair, enqueued=4),), gpu_stalled_s=10)
+    job.stall(8, first, second, third)
+    assert job.verdicts == []
+
+
+def test_the_backends_counts_are_not_compared_with_the_flight_recorders():
+    job = Job(3)
+    job.train(10)
+    from_entries = presumed(stalled(0, waits="broadcast", world=3))
+    job.stall(8, from_entries, counted(stalled(1, waits="all_reduce", world=3)))
+    assert job.verdicts == []
 
 
 def test_counts_from_torch_are_not_compared_with_recorded_ones():

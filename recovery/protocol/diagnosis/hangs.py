@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from ftrain.comms.protocol.diagnosis_messages import StalledRank
+from ftrain.comms.protocol.diagnosis_messages import UNNAMED, StalledRank
 from ftrain.comms.protocol.messages import EarlierHangs, FailureKind, RankFailure
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
@@ -359,7 +359,10 @@ class HangRules:
             return self._hang
         if any(one.may_connect for one in wait.pending.values()):
             return self._extended(self._connect_timeout(wait, states), wait.members)
-        return self._extended(replace(self._hang, seconds=self._transfer_s(wait)), wait.members)
+        timeout = replace(self._hang, seconds=self._transfer_s(wait))
+        if wait.operation.operation == UNNAMED:  # it may be unusually large
+            timeout = max(timeout, self._timeout("user_stall_s" if fault else "user_warn_s"))
+        return self._extended(timeout, wait.members)
 
     def _connect_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
         """Hosts connect inside the call, so one that sleeps or has gone on is not connecting."""

@@ -12,7 +12,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective, StalledRank
+from ftrain.comms.protocol.diagnosis_messages import (
+    UNNAMED,
+    GroupProgress,
+    PendingCollective,
+    StalledRank,
+)
 
 _TRANSFERS = ("send", "recv")
 _EQUAL_SIZES = ("all_reduce", "broadcast", "reduce")
@@ -29,11 +34,13 @@ class Wait:
     members: frozenset[int]
     absent: frozenset[int]  # stalled members that have not entered it
     known: bool  # every member is stalled
+    counted: bool = False  # a waiting rank may in truth be held up in another group
 
     @property
     def operation(self) -> PendingCollective:
-        """The operation as the lowest waiting rank has called it."""
-        return self.pending[min(self.pending)]
+        """The operation as the lowest waiting rank has called it, of those that know its name."""
+        named = (rank for rank, one in self.pending.items() if one.operation != UNNAMED)
+        return self.pending[min(named, default=min(self.pending))]
 
     @property
     def name(self) -> str:
@@ -50,7 +57,7 @@ class Wait:
         calls = {
             rank: (one.operation, one.nbytes if one.operation in _EQUAL_SIZES else 0)
             for rank, one in self.pending.items()
-            if one.operation not in _TRANSFERS
+            if one.operation not in _TRANSFERS and one.operation != UNNAMED
         }
         if self.absent or not self.known:
             # NCCL's barrier is an all-reduce of one number, so the two may complete together.
@@ -88,12 +95,17 @@ class WaitGraph:
         }
 
     def stuck_in_transit(self) -> list[Wait]:
-        """Operations that every member has entered, while no member does anything but wait."""
+        """Operations that every member has entered, while no member does anything but wait.
+
+        A counted one may just be queued behind a wait for a rank that waits for nobody.
+        """
+        has_roots = bool(self.roots())
         return [
             wait
             for wait in self.waits
             if wait.known
             and not wait.absent
+            and not (wait.counted and has_roots)
             and all(rank in self._of_rank or self.stalled[rank].exited for rank in wait.members)
             and not all(map(self._gpu_waits_for_a_rank, wait.pending))
         ]
@@ -147,19 +159,19 @@ def _waits(stalled: Mapping[int, StalledRank]) -> Iterator[Wait]:
     pending: dict[tuple[int, int], dict[int, PendingCollective]] = defaultdict(dict)
     entered: dict[int, dict[int, int]] = defaultdict(dict)
     shapes: dict[int, GroupProgress] = {}
-    numberings: dict[int, set[bool]] = defaultdict(set)
+    numberings: dict[int, set[tuple[bool, bool]]] = defaultdict(set)
     for rank, state in stalled.items():
         for group in state.groups:
             entered[group.group][rank] = group.entered
             shapes[group.group] = group
-            numberings[group.group].add(group.from_torch)
+            numberings[group.group].add((group.from_torch, group.counted))
         for one in () if state.frozen or state.exited else state.pending:
             pending[one.group, one.sequence][rank] = one
     for (number, sequence), ranks in sorted(pending.items()):
-        # Counts can't be compared if only some ranks have torch's flight recorder on.
+        # Counts can't be compared if the ranks' flight recorders are set up differently.
         if len(numberings[number]) != 1:
             continue
         counts, members = entered[number], _members(shapes[number], stalled)
         absent = frozenset(r for r in members if r in stalled and counts.get(r, 0) < sequence)
         known = len(members) == shapes[number].size and members <= stalled.keys()
-        yield Wait(number, sequence, ranks, members, absent, known)
+        yield Wait(number, sequence, ranks, members, absent, known, shapes[number].counted)

@@ -1,11 +1,13 @@
 """Reads torch's flight recorder, which by default keeps a process's last 2,000 collectives.
 
-A dump holds the GIL.  That is why ``ProcessGroupNCCL``'s recorder is not read: its dump queries
-CUDA events, which a driver may block in just the hang that is to be explained.
+A dump of the entries holds the GIL, and copies the whole buffer even with ``onlyActive``.  That of
+``ProcessGroupNCCL`` also queries CUDA events, which a driver may block in just the hang that is to
+be explained.  So of that recorder, and of a large one, only the counters are read.
 """
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import re
@@ -18,10 +20,16 @@ import torch.distributed as dist
 from ftrain.comms.environment import variable
 from ftrain.runtime.base.patching.catalog import FLIGHT_RECORDER, missing
 from ftrain.runtime.base.process_group import backend_for, backends
+from ftrain.runtime.extensions.diagnosis.recorder import nccl_counts, parse_counts
 
 CPU_BACKEND, GPU_BACKEND = "gloo", "nccl2"
+OLDER_GPU_BACKEND = "nccl"  # ProcessGroupNCCL
+ENTRIES_MAX = 2048  # that a dump may have
+_DEFAULT_SIZE = 2000
+_SIZE = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")  # the first that is set counts
 GPU_LAG_S = 1.1  # nccl2's watchdog looks for completed collectives once a second
 _GPU_SINCE = "2.16"  # an earlier recorder takes nccl2's collectives for complete once enqueued
+_OPERATION_IDS_SINCE = "2.16"  # the counters are ids from 0, except ProcessGroupNCCL's
 _BLOCKING_WAIT = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")  # the first that is set counts
 _TRUE = ("1", "y", "yes", "t", "true")  # as torch reads a variable
 # Parts of torch's names, without underscores.  The first that a name contains decides.
@@ -61,7 +69,7 @@ def readable_backends(gpu: torch.device | None) -> tuple[str, ...]:
     ``gpu`` is the device on which the rank trains.
     """
     world = dist.group.WORLD
-    if world is None or missing(FLIGHT_RECORDER):
+    if world is None or missing(FLIGHT_RECORDER) or buffer_size() <= 0:
         return ()
     found = set()
     for group in list(dist.distributed_c10d._world.pg_names):
@@ -75,39 +83,72 @@ def readable_backends(gpu: torch.device | None) -> tuple[str, ...]:
                 continue
             if name == CPU_BACKEND and device_type == "cuda" and group is world and gpu is not None:
                 return ()  # gloo's entries don't tell a wait for the GPU from one for a peer
-            if name == CPU_BACKEND or (name == GPU_BACKEND and _shows_gpu_completion()):
+            if name == CPU_BACKEND or _shows_gpu_completion(name):
                 names.add(name)
             elif device_type == "cuda":
                 return ()
         # A group's backends share one counter, so ranks whose threads take turns differently, as
         # during dcp.async_save, give the same collective different numbers.
-        if len(names) > 1:
+        if len(names) > 1 and GPU_BACKEND in names:
             return ()
         found |= names
-    # A recorder that TORCH_FR_BUFFER_SIZE=0 has turned off knows no groups.
-    if not found or not all(_dump(name, entries=False).get("pg_config") for name in found):
+    # gloo's counters do for a GPU job's side groups, but not for the collectives of backward.
+    if not found or (found == {CPU_BACKEND} and not has_entries(CPU_BACKEND)):
+        return ()
+    # A recorder that was turned off when it was created knows no groups.
+    if not all(json.loads(_dump(name)).get("pg_config") for name in found - {OLDER_GPU_BACKEND}):
         return ()
     return tuple(sorted(found | {CPU_BACKEND}))  # a script may add a gloo group at any time
 
 
-def _shows_gpu_completion() -> bool:
+@functools.cache
+def buffer_size() -> int:
+    """The entries that each recorder keeps.  torch too reads the variables only once."""
+    value = next(filter(None, map(variable, _SIZE)), "")
+    number = re.match(r"\s*[+-]?\d+", value)  # as C++'s stoi does
+    return int(number[0]) if number else _DEFAULT_SIZE
+
+
+def has_entries(backend: str) -> bool:
+    """Whether the backend's entries can be read in bounded time and memory."""
+    return backend != OLDER_GPU_BACKEND and buffer_size() <= ENTRIES_MAX
+
+
+def _shows_gpu_completion(backend: str) -> bool:
     """Blocking waits turn the watchdog off, so DDP's last bucket looks incomplete after a step."""
     blocks = next(filter(None, map(variable, _BLOCKING_WAIT)), "").lower() in _TRUE
-    return torch.__version__ >= _GPU_SINCE and not blocks
+    if backend == OLDER_GPU_BACKEND:
+        # With ROCm, a dump of the counters also asks each communicator for its state.
+        has_dump = hasattr(torch._C._distributed_c10d, "_dump_nccl_trace_json")
+        return has_dump and torch.version.hip is None and not blocks
+    return backend == GPU_BACKEND and torch.__version__ >= _GPU_SINCE and not blocks
 
 
-def counters(backend: str) -> tuple[list[str], list[str]]:
-    """Values that change if a collective is enqueued, and if one completes.  Takes 0.2 ms."""
-    groups = _dump(backend, entries=False).get("pg_status", {}).values()
-    return (
-        [group["last_enqueued_collective"] for group in groups],
-        [group["last_completed_collective"] for group in groups],
-    )
+def counters(backend: str) -> dict[int, tuple[int, int]]:
+    """The numbers, from 1, of the newest enqueued and completed operation.  Takes 0.2 ms.
+
+    The keys are the recorder's ids of the groups that have been used, destroyed ones too.
+    """
+    if backend == OLDER_GPU_BACKEND:
+        found = nccl_counts()
+        shift = 0
+    else:
+        found = parse_counts(_dump(backend))
+        shift = int(torch.__version__ >= _OPERATION_IDS_SINCE)
+    return {
+        group: (max(0, enqueued + shift), max(0, completed + shift))
+        for group, (enqueued, completed) in found.items()
+    }
 
 
 def entries(backend: str) -> tuple[list[Entry], bool]:
-    """The collectives, oldest first, and whether still older ones were overwritten."""
-    rows = _dump(backend, entries=True).get("entries", [])
+    """The collectives, oldest first, and whether some are missing.
+
+    Without :func:`has_entries`, all are.
+    """
+    if not has_entries(backend):
+        return [], True
+    rows = json.loads(_dump(backend, entries=True)).get("entries", [])
     found = [entry for entry in map(_entry, rows) if entry is not None]
     return found, bool(rows) and rows[0]["record_id"] > 0
 
@@ -121,12 +162,10 @@ def ranks_of(name: str) -> list[int]:
     return []
 
 
-def _dump(backend: str, entries: bool) -> dict[str, Any]:
+def _dump(backend: str, entries: bool = False) -> bytes:
     core: Any = torch._C
     which = () if backend == CPU_BACKEND else (backend,)  # torch 2.13 has no such argument
-    dump: dict[str, Any] = json.loads(
-        core._distributed_c10d._dump_fr_trace_json(entries, False, *which)
-    )
+    dump: bytes = core._distributed_c10d._dump_fr_trace_json(entries, False, *which)
     return dump
 
 

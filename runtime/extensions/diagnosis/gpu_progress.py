@@ -11,7 +11,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -37,6 +37,7 @@ class Mark:
     passed: bool = False
     opaque: bool = False  # a wait for an operation that is not recorded begins here
     recorded_ns: int = 0  # by the wall clock, which torch's flight recorder uses too
+    counts: Mapping[str, int] | None = None  # the collectives enqueued before it, by group
 
 
 class GpuProgress:
@@ -49,6 +50,8 @@ class GpuProgress:
         self._page = page
         self.stream: device.Stream | None = None  # in which the steps run; compared by identity
         self.copy_progress: Callable[[], int] = lambda: 0  # changes while a snapshot is copied
+        self.count_collectives: Callable[[], Mapping[str, int]] | None = None  # for each mark
+        self._passed: Mark | None = None  # the newest one of the steps' stream
         self.caught_up = 1.0  # the share of recent queries at which the host was not ahead
         self._copied = 0
         self._lock = threading.Lock()
@@ -79,6 +82,8 @@ class GpuProgress:
             mark = Mark(device.timing_event_in(stream), stream, recorded_ns=time.time_ns())
         except RuntimeError:  # the script's next CUDA call raises it too
             return None
+        if self.count_collectives is not None:
+            mark.counts = self.count_collectives()
         with self._lock:
             if not self._has_work():
                 self._since_ns = time.monotonic_ns()
@@ -102,6 +107,17 @@ class GpuProgress:
         """Whether the GPU has yet to pass a mark from before that time.  Makes no CUDA call."""
         with self._lock:
             return any(marks[0].recorded_ns < enqueued_ns for marks in self._ahead.values())
+
+    def counts_around(self, group: str, enqueued: int) -> tuple[int, int]:
+        """A group's collectives before the newest passed mark, and before the oldest other one.
+
+        The GPU has entered none beyond the second number.  Makes no CUDA call.
+        """
+        with self._lock:
+            passed = self._passed
+            ahead = [marks[0].counts for marks in self._ahead.values()]
+        reach = min((one.get(group, 0) for one in ahead if one is not None), default=enqueued)
+        return passed.counts.get(group, 0) if passed and passed.counts else 0, reach
 
     def note_progress(self) -> None:
         """The GPU has completed a collective between two marks."""
@@ -138,6 +154,8 @@ class GpuProgress:
             self._thread.join(_CLOSE_S)
         with self._lock:
             self.stream, self._probing = None, False
+            self.count_collectives = None
+            self._passed = None
             self._ahead.clear()
             self._phases.clear()
         self.publish()
@@ -175,6 +193,8 @@ class GpuProgress:
         with self._lock:
             for mark in marks:
                 mark.passed = True
+            if stream is self.stream:
+                self._passed = marks[-1]
             if remaining := self._ahead.pop(stream, [])[len(marks) :]:
                 self._ahead[stream] = remaining
             (self._opaque_streams.add if marks[-1].opaque else self._opaque_streams.discard)(stream)

@@ -33,6 +33,7 @@ from ftrain.runtime.base.collective_kernels import (
 )
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.patches import Patches, wrap_with
+from ftrain.runtime.extensions.diagnosis.counted_groups import CountedGroups
 from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuOperation, Span
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
@@ -58,7 +59,7 @@ _FutureWait = tuple[Span | None, GpuOperation | None]
 class CollectiveHooks:
     """Feeds ``recorder`` and ``timer`` until it is closed; create it in the training thread.
 
-    With ``only_transfers``, collectives are timed but not recorded.
+    With ``only_transfers``, collectives are timed but not recorded.  ``counted`` is told of them.
 
     Raises AttributeError or RuntimeError if this torch lacks the private interfaces used here.
     """
@@ -69,7 +70,9 @@ class CollectiveHooks:
         timer: StepTimer,
         costs: CostAccount,
         only_transfers: bool = False,
+        counted: CountedGroups | None = None,
     ) -> None:
+        self._counted = counted
         self._recorder, self._timer, self._costs = recorder, timer, costs
         self._only_transfers = only_transfers
         self._wrapper_costs: dict[str, HookCost] = {}
@@ -175,6 +178,7 @@ class CollectiveHooks:
         recorder, timer, graph_task = self._recorder, self._timer, self._graph_task
         has_peer, is_all_reduce = operator.name in _WITH_PEER, operator.name == "allreduce_"
         is_transfer = operator.is_transfer
+        counted = self._counted
         is_recorded = is_transfer or not self._only_transfers
 
         # The step leaves the caches cold, so each call in here costs microseconds.
@@ -182,17 +186,15 @@ class CollectiveHooks:
             if not (tensors := flat(args[1]) or flat(args[position - 1])):
                 return None
             group, first = unbox_group(args[position]), tensors[0]
-            nbytes, peer = 0, args[position + 1] if has_peer else -1
+            peer = args[position + 1] if has_peer else -1
+            if counted is not None:
+                self._tell_counted(counted, operator, group, tensors)
             if is_transfer and self._in_training_thread():
                 self._has_transferred = True
                 self._follow_waits()
             if not is_recorded:
                 return self._begin_timing(group, first, is_all_reduce)
-            try:
-                for tensor in tensors:
-                    nbytes += tensor.nbytes
-            except RuntimeError:  # a sparse tensor
-                nbytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+            nbytes = _nbytes(tensors)
             if first.is_cpu:
                 device = _CPU
             elif first.is_cuda:
@@ -222,6 +224,16 @@ class CollectiveHooks:
                 recorder.submitted(call, work_of(result), self._watch_backward())
 
         return wrapped(below, begin, end, self._kernel_cost, self._below)
+
+    def _tell_counted(
+        self, counted: CountedGroups, operator: Operator, group: Any, tensors: list[torch.Tensor]
+    ) -> None:
+        if operator.is_transfer:
+            counted.note_transfer(group.group_name, tensors[0].device.type)
+        elif not self._in_training_thread():
+            counted.note_other_thread(group.group_name, tensors[0].device.type)
+        elif tensors[0].is_cuda and self._coalesced is None and not in_cuda_graph():
+            counted.begin_call(group.group_name, operator.operation, _nbytes(tensors))
 
     def _begin_timing(
         self, group: Any, tensor: torch.Tensor, is_all_reduce: bool
@@ -267,6 +279,8 @@ class CollectiveHooks:
     def _end_on_gpu(self, call: _GpuCall, result: Any) -> None:
         span, recorded, tensor, by_ddp = call
         try:
+            if self._counted is not None:
+                self._counted.end_call()
             if result is RAISED:
                 return
             work, in_backward = work_of(result), self._watch_backward()
@@ -410,6 +424,16 @@ def _called_by_autograd() -> bool:
     while caller is not None and caller.f_globals["__name__"].startswith(_OWN_MODULES):
         caller = caller.f_back
     return caller is None or caller.f_code.co_name == "_engine_run_backward"
+
+
+def _nbytes(tensors: list[torch.Tensor]) -> int:
+    nbytes = 0
+    try:
+        for tensor in tensors:
+            nbytes += tensor.nbytes
+    except RuntimeError:  # a sparse tensor
+        nbytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+    return nbytes
 
 
 def _storage_of(tensor: torch.Tensor) -> int:

@@ -335,7 +335,7 @@ def _describe(pg: Any, device: torch.device) -> _Group | None:
 
 def nccl_counts() -> dict[int, tuple[int, int]]:
     """The newest enqueued and completed sequence number of each group in the flight recorder of
-    ``ProcessGroupNCCL``; empty if unknown.  Diagnosis itself does not depend on it."""
+    ``ProcessGroupNCCL``; empty if unknown.  It makes no CUDA call."""
     dump = getattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", None)
     return {} if dump is None else parse_counts(dump(False, False))  # without the entries
 

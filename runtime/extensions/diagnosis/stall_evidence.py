@@ -20,7 +20,13 @@ from ftrain.comms.protocol.phases import Where
 from ftrain.configs.schema import DetectionConfig
 from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.extensions.diagnosis import flight_recorder, wrapper
-from ftrain.runtime.extensions.diagnosis.flight_recorder import GPU_BACKEND, GPU_LAG_S, Entry
+from ftrain.runtime.extensions.diagnosis.counted_groups import CountedGroups, Counters
+from ftrain.runtime.extensions.diagnosis.flight_recorder import (
+    CPU_BACKEND,
+    GPU_BACKEND,
+    GPU_LAG_S,
+    Entry,
+)
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.recorder import THROUGHPUT_NS, identifier, stride_of
 from ftrain.runtime.step.monitor.frames import read_stack
@@ -49,7 +55,10 @@ class _Group:
 
 
 class StallEvidence:
-    """Create it in the training thread.  ``backends`` are those whose recorder is read."""
+    """Create it in the training thread.  ``backends`` are those whose recorder is read.
+
+    ``counted`` stands in for those whose entries are not.
+    """
 
     def __init__(
         self,
@@ -58,15 +67,17 @@ class StallEvidence:
         backends: tuple[str, ...],
         progress: GpuProgress,
         retries: NcclRetries,
+        counted: CountedGroups | None = None,
     ) -> None:
         self._retries = retries
+        self._counted = counted
         self._page, self._tables = page, RankTables(page)
         self._config, self._backends, self._progress = config, backends, progress
         self._thread = threading.get_ident()
         self._lock = threading.Lock()
         self._began_ns = self._moved_ns = time.time_ns()  # by the clock of torch's entries
         self._position: tuple[int, ...] = ()
-        self._counters: dict[str, tuple[list[str], list[str]]] = {}
+        self._counters: dict[str, Counters] = {}
         self._moved_s = self._changed_s = self._watched_s = self._may_read_s = 0.0
         self._groups: dict[tuple[str, str], _Group] = {}  # by backend and name
         self._is_read = False  # the groups are up to date
@@ -83,6 +94,8 @@ class StallEvidence:
         """Leave nothing pending, and ask torch nothing more."""
         with self._lock:
             self._backends = ()
+            if self._counted is not None:
+                self._counted.close()
             self._tables.set_read_groups([])
             self._page[Word.COLLECTIVES_UNREAD] = 0
 
@@ -125,13 +138,13 @@ class StallEvidence:
         self._withdraw()
         if before:
             self._tables.note_activity()
-            if GPU_BACKEND in before and before[GPU_BACKEND][1] != self._counters[GPU_BACKEND][1]:
+            if _completed_on_gpu(before) != _completed_on_gpu(self._counters):
                 self._progress.note_progress()
 
     def _read(self) -> None:
         for group in self._groups.values():
             group.open = []
-        for backend in self._backends:
+        for backend in filter(flight_recorder.has_entries, self._backends):
             entries, overwritten = flight_recorder.entries(backend)
             if backend == GPU_BACKEND:
                 self._lost_gpu_entries = overwritten and bool(entries) and not entries[0].completed
@@ -167,14 +180,15 @@ class StallEvidence:
     def _publish(self, now_s: float) -> None:
         groups = sorted(self._groups.values(), key=lambda group: not group.open)
         waiting = [group for group in groups if group.open]
-        where = read_stack(self._thread, _where) if waiting else Where.USER
+        where = read_stack(self._thread, _where) if waiting or self._counted else Where.USER
         if self._tables.awaits_recorded():  # a transfer
             where = Where.USER
         newest = max(waiting, key=lambda group: group.open[-1].enqueued_ns, default=None)
         reached = self._reached_by_gpu(waiting)
         # The host waits inside a call while the backend connects, and in a barrier.
-        gpu_waits = self._page[Word.GPU_STALLED_NS] > 0 or where is not Where.USER
-        gpu_waits = gpu_waits and now_s - self._changed_s > GPU_LAG_S
+        gpu_stalled = self._page[Word.GPU_STALLED_NS] > 0
+        is_current = now_s - self._changed_s > GPU_LAG_S
+        gpu_waits = is_current and (gpu_stalled or where is not Where.USER)
         rows = []
         for group in groups:
             pending, ahead = None, 0
@@ -187,8 +201,13 @@ class StallEvidence:
             elif group.open and gpu_waits:
                 pending = _pending(group, awaited=True)
             rows.append((_progress(group, ahead), pending))
-        self._tables.set_read_groups(rows)
-        self._page[Word.COLLECTIVES_UNREAD] = 0
+        unread = False
+        if self._counted is not None:
+            counted = self._counted.rows(self._counters, where, gpu_stalled)
+            unread = counted is None or not is_current
+            rows = sorted(rows + (counted or []), key=lambda row: row[1] is None)
+        self._tables.set_read_groups([] if unread else rows)
+        self._page[Word.COLLECTIVES_UNREAD] = unread
 
     def _reached_by_gpu(self, waiting: list[_Group]) -> _Group | None:
         """The group of the GPU's oldest incomplete collective, unless the GPU is surely before it.
@@ -200,6 +219,11 @@ class StallEvidence:
         if oldest is None or self._lost_gpu_entries:
             return oldest
         return None if self._progress.is_before(oldest.open[0].enqueued_ns) else oldest
+
+
+def _completed_on_gpu(counters: dict[str, Counters]) -> list[int]:
+    on_gpu = (groups for backend, groups in counters.items() if backend != CPU_BACKEND)
+    return [completed for groups in on_gpu for _, completed in groups.values()]
 
 
 def _number(name: str, backend: str, ranks: list[int]) -> int:

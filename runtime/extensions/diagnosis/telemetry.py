@@ -24,8 +24,9 @@ from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS, missing
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.base.process_group import backends, is_observable
+from ftrain.runtime.extensions.diagnosis.counted_groups import CountedGroups
 from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
-from ftrain.runtime.extensions.diagnosis.flight_recorder import readable_backends
+from ftrain.runtime.extensions.diagnosis.flight_recorder import has_entries, readable_backends
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
 from ftrain.runtime.extensions.diagnosis.hooks import CollectiveHooks
@@ -102,8 +103,13 @@ class RankTelemetry:
         # After a recovery in place, the recorder's groups are not those of the script.
         always = config.detection.record_collectives == "always" or config.recovery.in_place
         readable = () if always else readable_backends(gpu)
+        counted = None
+        if without_entries := [name for name in readable if not has_entries(name)]:
+            counted = CountedGroups(without_entries, self._progress, retries.of_group)
         try:
-            self._hooks = CollectiveHooks(self._recorder, self._timer, self._costs, bool(readable))
+            self._hooks = CollectiveHooks(
+                self._recorder, self._timer, self._costs, bool(readable), counted
+            )
         except (AttributeError, RuntimeError):
             self._timer.close()
             raise
@@ -115,7 +121,7 @@ class RankTelemetry:
         self._untimed = range(0)  # the next steps, unless there is a reason to time them
         if readable:
             self._evidence = StallEvidence(
-                page, config.detection, readable, self._progress, retries
+                page, config.detection, readable, self._progress, retries, counted
             )
             self._timer.on_duration = self._slowdown.add
         device = gpu or torch.device("cpu")

@@ -48,3 +48,42 @@ def test_most_steps_of_ddp_and_fsdp2_call_no_ftrain_function_for_a_collective(tm
 def test_one_setting_records_every_step(tmp_path):
     for steps in calls_of_each_step(tmp_path, "detection.record_collectives=always"):
         assert all(KERNEL in calls for calls in steps)
+
+
+LARGE_RECORDER = """
+import os, time
+from pathlib import Path
+os.environ["TORCH_FR_BUFFER_SIZE"] = "1048576"
+import torch, torch.distributed as dist, ftrain
+
+core = torch._C._distributed_c10d
+dump = core._dump_fr_trace_json
+
+def watched(entries, *args):
+    if entries:
+        Path("dumped").touch()
+    return dump(entries, *args)
+
+core._dump_fr_trace_json = watched
+dist.init_process_group("gloo")
+model, value = torch.nn.Linear(2, 2), torch.zeros(4)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=30)
+for step, _ in session.steps():
+    time.sleep(2 if step == 15 else 0)
+    if step == 20 and dist.get_rank() == 2 and not ftrain.attempt().restarts:
+        dist.barrier()
+    dist.all_reduce(value)
+assert b"all_reduce" in dump(True, False)  # the user's own
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.end_to_end
+def test_a_large_flight_recorder_is_not_dumped_and_a_mismatch_is_still_named(tmp_path):
+    tokens = "--nproc-per-node=3", "detection.hang_s=3", "detection.slow_ratio=1000"
+    with launched(tmp_path, LARGE_RECORDER, *tokens) as launch:
+        assert launch.wait(280) == 0
+    [found] = [one for one in launch.events("verdict") if one["action"] == "restart"]
+    assert (found["syndrome"], found["ranks"]) == ("mismatched_collectives", [2])
+    assert not (tmp_path / "dumped").exists()

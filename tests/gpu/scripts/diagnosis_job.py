@@ -106,6 +106,14 @@ def leave_out_a_replay(graph, one):
     one.item()
 
 
+def wait_in_different_groups():
+    """The script's own bug: each rank waits for the other one."""
+    one, other = torch.ones(1, device=device), dist.new_group()
+    dist.all_reduce(one, group=other)
+    dist.all_reduce(one, group=other if rank else None)
+    one.item()
+
+
 synchronizations, enqueued = [], threading.Event()
 for step in steps:
     if rank == 1 and step == options.get("slow_copy_at"):
@@ -119,6 +127,14 @@ for step in steps:
         capture_a_graph()
     if step == options.get("replay_at") and not ftrain.attempt().restarts:
         leave_out_a_replay(*early_graph or capture_an_all_reduce())
+    if step == options.get("deadlock_at") and not ftrain.attempt().restarts:
+        wait_in_different_groups()
+    if step == options.get("mismatch_at") and ftrain.attempt().restarts < 2:
+        one = torch.ones(1, device=device)
+        dist.broadcast(one, 0) if rank else dist.all_reduce(one)
+        one.item()
+    if step == options.get("pause_at") and rank == 1:
+        time.sleep(options["pause_s"])
     if step == options.get("async_save_at") and not ftrain.attempt().restarts:
         save_in_background(enqueued)
     if step == options.get("evaluation_at") and rank == 0:

@@ -21,9 +21,10 @@ import torch.distributed._functional_collectives as functional
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.monitoring.rank_tables import RankTables
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.comms.protocol.diagnosis_messages import UNNAMED
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base import collective_kernels
-from ftrain.runtime.extensions.diagnosis.flight_recorder import readable_backends
+from ftrain.runtime.extensions.diagnosis.flight_recorder import has_entries, readable_backends
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.monitor.heartbeat import Heartbeat
@@ -45,6 +46,18 @@ if on_gpu:
 store = dist.FileStore(path, 2)
 dist.init_process_group(backend, store=store, rank=rank, world_size=2)
 other_group = dist.new_group()
+backend_name = other_group._get_backend(device).name()
+counted = not has_entries(backend_name)
+dumps_of_entries = []
+for dump_name in ("_dump_fr_trace_json", "_dump_nccl_trace_json"):
+    if dump := getattr(torch._C._distributed_c10d, dump_name, None):
+
+        def watched(entries, *args, dump=dump, name=dump_name):
+            if entries and (name == "_dump_nccl_trace_json" or not has_entries("gloo")):
+                dumps_of_entries.append(name)
+            return dump(entries, *args)
+
+        setattr(torch._C._distributed_c10d, dump_name, watched)
 page, unhooked_wait = TelemetryPage(-1), dist.Work.wait
 tables = RankTables(page)
 
@@ -87,15 +100,15 @@ def wait_for_answer():
 
 
 @contextmanager
-def late_rank(name, check):
-    """An untimed step in which rank 1 stays away until ``check`` has passed on rank 0."""
+def late_rank(name, check, timed=False):
+    """A step in which rank 1 stays away until ``check`` has passed on rank 0."""
 
     def look():
         check()
         store.set(name, "")
 
     with step():
-        assert not telemetry.timed
+        assert telemetry.timed == timed
         if rank == 1:
             store.get(name)
         else:
@@ -107,7 +120,12 @@ def late_rank(name, check):
     wait_for(lambda: not tables.pending())
 
 
-def shows(operation, nbytes, awaited=True, first_use=False):
+def shows(operation, nbytes, awaited=True, first_use=False, counted=counted):
+    if counted:
+        operation = UNNAMED
+        nbytes = 0
+        first_use = False
+
     def check():
         wanted = [(operation, nbytes, awaited, first_use)]
         wait_for(
@@ -183,7 +201,7 @@ def the_waits_of_ddp_and_of_functional_collectives_are_seen():
 
 
 def the_first_transfer_is_recorded():
-    with late_rank("transfer", shows("recv", 16, first_use=on_gpu)):
+    with late_rank("transfer", shows("recv", 16, first_use=on_gpu, counted=False)):
         (dist.send if rank else dist.recv)(values(), 1 - rank)
     with step():
         pass
@@ -248,8 +266,57 @@ def a_collective_that_an_untimed_step_captures_is_noticed():
     assert page[Word.GPU_OPAQUE]
 
 
+def a_timed_step_names_the_collective():
+    page[Word.STEP] = 2 * SAMPLE_EVERY - 1
+    with step():
+        pass
+    with late_rank("named", shows("all_reduce", 24, counted=False), timed=True):
+        dist.all_reduce(values(6), group=other_group)
+
+
+def a_collective_is_pending_in_a_group_with_transfers():
+    def check():
+        shows("all_reduce", 16)()
+        [pending] = tables.pending()
+        wait_for(lambda: store.check(["absent"]))
+        assert pending.sequence == int(store.get("absent")) + 1
+
+    with step():
+        dist.all_reduce(values())
+        (dist.send if rank else dist.recv)(values(), 1 - rank)
+        values().sum().item()
+    with step():
+        wait_for_answer()
+        assert not tables.pending()
+        if rank == 1:
+            store.set("absent", str(max(one.entered for one in tables.groups())))
+    with late_rank("with transfers", check):
+        dist.all_reduce(values())
+
+
+def a_wait_in_a_gloo_group_is_pending():
+    side_group = dist.new_group(backend="gloo")
+    dist.all_reduce(torch.ones(4), group=side_group)
+    if has_entries("gloo"):
+        check = shows("all_reduce", 16, counted=False)
+    else:
+        check = shows(UNNAMED, 0, first_use=True, counted=False)
+    with late_rank("gloo", check):
+        dist.all_reduce(torch.ones(4), group=side_group)
+
+
+def a_destroyed_group_is_not_taken_for_a_later_one():
+    destroyed, group = dist.new_group(), dist.new_group()
+    for one in (destroyed, group):
+        dist.all_reduce(values(), group=one)
+    values().sum().item()
+    dist.destroy_process_group(destroyed)
+    with late_rank("after a destroyed group", shows("all_reduce", 16)):
+        dist.all_reduce(values(), group=group)
+
+
 def the_recorder_is_not_read_where_it_would_mislead():
-    assert readable_backends(device) == ("gloo", "nccl2")
+    assert readable_backends(device) == ("gloo", backend_name)
     for variables, readable in (
         ({"TORCH_NCCL_BLOCKING_WAIT": "1"}, False),
         ({"NCCL_BLOCKING_WAIT": "True"}, False),
@@ -260,7 +327,7 @@ def the_recorder_is_not_read_where_it_would_mislead():
     dist.new_group(backend="gloo")
     assert readable_backends(device)
     dist.new_group(backend="cpu:gloo,cuda:nccl")
-    assert not readable_backends(device)
+    assert bool(readable_backends(device)) == (backend_name == "nccl")  # it counts by itself
 
 
 def installing_the_hooks_again_and_again_changes_nothing():
@@ -317,9 +384,14 @@ a_blocking_collective_is_pending_in_its_group()
 both_ranks_give_a_group_the_same_number_and_count()
 asynchronous_work_is_awaited_only_in_its_wait()
 the_waits_of_ddp_and_of_functional_collectives_are_seen()
-the_first_transfer_is_recorded()
 if on_gpu:
     a_gpu_that_is_held_before_backward_has_not_entered_its_collectives()
+the_first_transfer_is_recorded()
+if on_gpu:
+    a_collective_is_pending_in_a_group_with_transfers()
+    a_wait_in_a_gloo_group_is_pending()
+    a_destroyed_group_is_not_taken_for_a_later_one()
+    a_timed_step_names_the_collective()
     a_collective_that_an_untimed_step_captures_is_noticed()
 else:
     no_refused_collective_and_none_of_another_thread_is_pending()
@@ -329,6 +401,7 @@ the_hooks_stay_while_another_thread_makes_collectives()
 if on_gpu:
     the_recorder_is_not_read_where_it_would_mislead()
 telemetry.close()
+assert not dumps_of_entries
 assert (tables.pending(), page[Word.COLLECTIVES_UNREAD]) == ((), 0)
 dist.barrier()
 dist.destroy_process_group()

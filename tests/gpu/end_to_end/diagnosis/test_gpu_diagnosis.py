@@ -21,6 +21,9 @@ JOB = GPU_SCRIPTS / "diagnosis_job.py"
 SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
 WITH_A_SPARE = "--local-nodes=2", "--spares=1"
 IMPATIENT = "detection.hang_s=3", "detection.user_warn_s=4"
+LARGE_RECORDER = {"TORCH_FR_BUFFER_SIZE": "1048576"}
+# Sequence numbers don't show a collective's kind, nor a call that has yet to reach the backend.
+WITH_NAMES = "sampled" if torch.__version__ >= "2.16" else "always"
 TIMEOUT_S = 280
 CLOCK = 0.8  # a real GPU's sleep may be this much shorter than asked for
 
@@ -78,7 +81,6 @@ def test_a_gpu_that_waits_for_a_slow_snapshot_is_not_stuck(tmp_path):
 
 
 @pytest.mark.end_to_end
-@pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
 def test_most_steps_of_ddp_and_fsdp2_call_no_ftrain_function_for_a_collective(tmp_path):
     for steps in calls_of_each_step(tmp_path):
         for calls in untimed(steps):  # all that runs is the one mark where backward begins
@@ -90,15 +92,14 @@ def test_most_steps_of_ddp_and_fsdp2_call_no_ftrain_function_for_a_collective(tm
 @pytest.mark.end_to_end
 def test_only_the_first_gather_gets_time_to_connect(tmp_path):
     options = {"steps": 20, "slow_gathers_at": [13, 16], "log_from": 0}
-    launch = run(
-        tmp_path, "--nproc-per-node=2", "detection.hang_s=3", "detection.hang_steps=1", **options
-    )
+    tokens = "--nproc-per-node=2", "detection.hang_s=3", "detection.hang_steps=1"
+    launch = run(tmp_path, *tokens, f"detection.record_collectives={WITH_NAMES}", **options)
     [found] = [one for one in launch.events("verdict") if one["action"] == "restart"]
     assert (found["syndrome"], found["step"]) == ("communication_hang", 16)
 
 
 @pytest.mark.end_to_end
-@pytest.mark.parametrize("recording", ["sampled", "always"])
+@pytest.mark.parametrize("recording", sorted({WITH_NAMES, "always"}))
 def test_a_collective_between_hosts_gets_nccls_retry_time(tmp_path, recording):
     """On one host, the second gather ends the ranks.  Only the script names NCCL's setting."""
     options = {"steps": 20, "slow_gathers_at": [13, 16], "log_from": 0}
@@ -151,7 +152,6 @@ def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, 
 
 
 @pytest.mark.end_to_end
-@pytest.mark.skipif(torch.__version__ < "2.16", reason="every step is recorded there")
 def test_a_gpu_that_sticks_inside_backward_is_named_when_it_does_so_again(tmp_path):
     """Without a later snapshot, it sticks again long after the generation's first steps."""
     options = {"steps": 18, "fault_at": 14, "faulty_s": 3600, "log_from": 0, "in_backward": True}
@@ -196,6 +196,38 @@ def test_a_stuck_gpu_is_named_where_the_flight_recorder_would_mislead(tmp_path, 
     [incident] = launch.events("incident")
     assert incident["cause"].startswith("the GPU of rank 1 (node 1) is stuck")
     assert quarantined(launch) == [1]
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("fsdp", [False, True], ids=["DDP", "FSDP"])
+def test_sequence_numbers_tell_a_stuck_gpu_from_a_pause(tmp_path, fsdp):
+    tokens = "detection.node_failures_max=1", "detection.slow_ratio=1000", "detection.hang_s=3"
+    options = {"steps": 20, "pause_at": 12, "pause_s": 7, "fault_at": 16, "faulty_s": 3600}
+    launch = run(tmp_path, *WITH_A_SPARE, *tokens, variables=LARGE_RECORDER, fsdp=fsdp, **options)
+    [incident] = launch.events("incident")
+    assert incident["cause"].startswith("the GPU of rank 1 (node 1) is stuck")
+    assert "before collective " in incident["cause"]
+    assert quarantined(launch) == [1]
+
+
+@pytest.mark.end_to_end
+def test_sequence_numbers_show_a_deadlock(tmp_path):
+    tokens = "--nproc-per-node=2", "detection.slow_ratio=1000", "detection.hang_s=3"
+    launch = run(tmp_path, *tokens, variables=LARGE_RECORDER, steps=18, deadlock_at=14)
+    [found] = [one for one in launch.events("verdict") if one["action"] == "restart"]
+    assert (found["syndrome"], found["ranks"]) == ("mismatched_collectives", [0, 1])
+    assert found["text"].startswith("deadlock")
+
+
+@pytest.mark.end_to_end
+@pytest.mark.emulated_only
+def test_with_sequence_numbers_a_mismatch_is_named_when_it_recurs(tmp_path):
+    tokens = "--nproc-per-node=2", "detection.slow_ratio=1000", "snapshot.every_steps=50"
+    launch = run(tmp_path, *tokens, *IMPATIENT, variables=LARGE_RECORDER, steps=18, mismatch_at=14)
+    first, second = [one for one in launch.events("verdict") if one["action"] == "restart"]
+    assert (first["syndrome"], first["location"]) == ("communication_hang", "unknown")
+    assert "detection.user_warn_s" in first["text"]
+    assert "called all_reduce of 4 bytes where rank 1 called broadcast" in second["text"]
 
 
 @pytest.mark.end_to_end
