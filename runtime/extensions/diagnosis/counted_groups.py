@@ -209,7 +209,7 @@ def match_counters(
         if count.key in with_transfers or not count.enqueued:
             found.append(None)
         elif count.uid is not None:
-            found.append(counters.get(count.uid, (0, 0)))
+            found.append(counters.get(count.uid))
         else:
             # A destroyed group keeps its counters, and then only the values can tell.
             possible = (

@@ -78,12 +78,13 @@ def readable_backends(gpu: torch.device | None) -> tuple[str, ...]:
         names = set()
         for device_type in backends(group).keys() & {"cpu", "cuda"}:
             try:
-                name = backend_for(group, torch.device(device_type)).name()
+                backend = backend_for(group, torch.device(device_type))
+                name = backend.name()
             except RuntimeError:
                 continue
             if name == CPU_BACKEND and device_type == "cuda" and group is world and gpu is not None:
                 return ()  # gloo's entries don't tell a wait for the GPU from one for a peer
-            if name == CPU_BACKEND or _shows_gpu_completion(name):
+            if name == CPU_BACKEND or _shows_gpu_completion(backend):
                 names.add(name)
             elif device_type == "cuda":
                 return ()
@@ -114,14 +115,15 @@ def has_entries(backend: str) -> bool:
     return backend != OLDER_GPU_BACKEND and buffer_size() <= ENTRIES_MAX
 
 
-def _shows_gpu_completion(backend: str) -> bool:
+def _shows_gpu_completion(backend: Any) -> bool:
     """Blocking waits turn the watchdog off, so DDP's last bucket looks incomplete after a step."""
     blocks = next(filter(None, map(variable, _BLOCKING_WAIT)), "").lower() in _TRUE
-    if backend == OLDER_GPU_BACKEND:
+    if backend.name() == OLDER_GPU_BACKEND:
         # With ROCm, a dump of the counters also asks each communicator for its state.
         has_dump = hasattr(torch._C._distributed_c10d, "_dump_nccl_trace_json")
-        return has_dump and torch.version.hip is None and not blocks
-    return backend == GPU_BACKEND and torch.__version__ >= _GPU_SINCE and not blocks
+        is_wrapped = not hasattr(backend, "uid")  # by TORCH_DISTRIBUTED_DEBUG=DETAIL
+        return has_dump and torch.version.hip is None and not is_wrapped and not blocks
+    return backend.name() == GPU_BACKEND and torch.__version__ >= _GPU_SINCE and not blocks
 
 
 def counters(backend: str) -> dict[int, tuple[int, int]]:
