@@ -64,7 +64,7 @@ class CountedGroups:
         self._backends = names
         self._progress = progress
         self._retry_s = retry_s
-        self._groups: list[str] = []  # all of torch's, when `_gpu_counters` was made
+        self._groups: Sequence[str] = []  # all of torch's, when `_gpu_counters` was made
         self._gpu_counters: dict[str, Callable[[], int]] = {}
         self._with_transfers: set[tuple[str, str]] = set()
         self._of_other_threads: set[tuple[str, str]] = set()
