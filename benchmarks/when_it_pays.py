@@ -53,7 +53,7 @@ STAGES = stored("data_path")["stages"]  # for each GB of a node's state
 QUIET = stored("total_loss")["costs"]["quiet"]["300"]  # a job with 300 collectives in a step
 STEP_COST_S = QUIET["ftrain"]["step_s"] - QUIET["dcp"]["step_s"]
 LAUNCHER_CORES = QUIET["ftrain"]["launcher_cores"] / 2  # on each of that job's two nodes
-OLDER_NCCL_S = 0.0
+RECORDING_S = 300 * 87e-6  # for its collectives; "Diagnosis" in docs/reference/benchmarks.md
 
 
 def by_size(figures: Sequence[float], gpus: int) -> float:
@@ -129,8 +129,8 @@ class Figures:
         "time for which a snapshot blocks training",
     )
     step_cost_s: float = figure(STEP_COST_S, "measured", "time that ftrain adds to a step", 0)
-    older_nccl_s: float = figure(
-        OLDER_NCCL_S, "measured", "time that a step takes besides with the older NCCL backend", 0
+    recording_s: float = figure(
+        RECORDING_S, "measured", "time that it adds besides if it records every collective", 0
     )
     checkpoint_every_s: float = figure(
         0, "ftrain's default", "ftrain's checkpoint.every_s; 0: ftrain chooses it", 0
@@ -269,17 +269,20 @@ def ftrain_costs(job: Figures, *, costly: bool) -> Job:
     )
 
 
-# Both NCCL backends have the same intervals.
+# Recording does not change the intervals.
 _expected_share = cache(expected_share)
 
 
 def ftrain_share(
-    job: Figures, *, costly: bool, run_s: float = RUNS_S["month"], older_nccl: bool = False
+    job: Figures, *, costly: bool, run_s: float = RUNS_S["month"], recording: bool = False
 ) -> float:
-    """The loss of a new run, with the intervals that ftrain's own rules choose."""
+    """The loss of a new run, with the intervals that ftrain's own rules choose.
+
+    It is the same with both NCCL backends, unless ftrain is ``recording`` every collective.
+    """
     costs = ftrain_costs(job, costly=costly)
     training_share = _expected_share(costs, job.mtbf_s, job.node_share, run_s)
-    training_share += older_nccl * job.older_nccl_s / job.step_s
+    training_share += recording * job.recording_s / job.step_s
     return paid_share(job, training_share, ftrain_pause_s(job), job.spares)
 
 
@@ -294,9 +297,8 @@ def result_rows(*, costly: bool) -> dict[str, Callable[[Figures], float]]:
         "torchrun, tuned": lambda job: tuned_share(job, save_s(job)),
     }
     for run, run_s in RUNS_S.items():
-        share = partial(ftrain_share, costly=costly, run_s=run_s)
-        found[f"ftrain, a {run}"] = share
-        found[f"ftrain, a {run}, older NCCL"] = partial(share, older_nccl=True)
+        found[f"ftrain, a {run}"] = partial(ftrain_share, costly=costly, run_s=run_s)
+    found["ftrain, a month, recording all"] = partial(ftrain_share, costly=costly, recording=True)
     return found
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from ftrain.checkpoint.interval import (
     Interval,
     Reason,
@@ -12,6 +10,7 @@ from ftrain.checkpoint.interval import (
     interval_for_rate_s,
 )
 from ftrain.comms.protocol.messages import CheckpointEvery
+from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
@@ -44,7 +43,7 @@ class CheckpointRate(JobFeature):
     async def run(self) -> None:
         """Follow the rate until cancelled, unless the user has set the interval."""
         while follows_writes(self._config.checkpoint):
-            await asyncio.sleep(_LOOK_S)
+            await sleep_aligned(_LOOK_S)
             self.look()
 
     def look(self) -> None:

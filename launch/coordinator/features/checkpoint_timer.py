@@ -6,6 +6,7 @@ import asyncio
 import time
 
 from ftrain.comms.files.background import off_loop
+from ftrain.comms.timers import aligned_delay_s
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval, elapsed_s
 from ftrain.launch.coordinator.features.publishing import Publishing
@@ -40,7 +41,7 @@ class CheckpointTimer(JobFeature):
         began_s = time.monotonic() - elapsed_s(job.launch, written_s)
         while True:
             while (left_s := began_s + interval.every_s - time.monotonic()) > 0:
-                await asyncio.sleep(min(left_s, _POLL_S))
+                await asyncio.sleep(min(left_s, aligned_delay_s(_POLL_S)))
             began_s = time.monotonic() - self.ask(interval.every_s)
             # Other tasks must run even if the interval is shorter than a pass of this loop.
             await asyncio.sleep(0)

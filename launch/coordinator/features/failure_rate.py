@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from ftrain._compat.coordinator import SummaryObservations
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
+from ftrain.comms.timers import sleep_aligned
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
@@ -114,7 +114,7 @@ class JobFailureRate(JobFeature):
     async def run(self) -> None:
         """Update the failure history periodically, until cancelled."""
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await sleep_aligned(_LOOK_S)
             self.look(time.monotonic())
 
     def look(self, now_s: float) -> None:
