@@ -34,6 +34,7 @@ Describing what is trained:
 - ``script_values.py``: the script's seed, and a Session's output folder.
 - ``source.py``: describes the script's code, without its logging.
 - ``callees.py``: the known loggers and savers, and whether a call resolves to one.
+- ``syntax.py``: a fast walk through syntax trees.
 - ``weights.py``: fingerprints the initial weights, and notices whether the script loaded them.
 - ``place.py``: a trainer's place in the program: the loops around it, and its output folder.
 - ``outputs.py``: what finished trainers have left in their output folders.

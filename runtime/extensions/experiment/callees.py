@@ -21,6 +21,7 @@ from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, Modu
 from typing import Any
 
 from ftrain.runtime.extensions.checks.unsaved.program import chain, last_name, mutates, words
+from ftrain.runtime.extensions.experiment.syntax import children_of, nodes_in
 from ftrain.runtime.state.loop_variables import local_variables
 from ftrain.runtime.state.values.objects import (
     attributes,
@@ -96,6 +97,8 @@ _DEPTH_MAX = 12  # of variables and calls that are followed
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 _Scope = _Definition | _Comprehension | ast.ClassDef
+_Declaration = ast.Global | ast.Nonlocal
+_files: dict[str, tuple[list[str], File]] = {}  # by path, with the lines that were parsed
 
 
 # ---- the syntax of a file
@@ -113,21 +116,27 @@ class File:
         self.uses: dict[str, list[ast.Name]] = defaultdict(list)
         self.stores: dict[str, list[ast.Attribute]] = defaultdict(list)  # by the attribute's name
         self._shared: set[tuple[ast.AST, str]] = set()  # by ``global`` or ``nonlocal``
-        for node in ast.walk(tree):
-            self.parents.update(dict.fromkeys(ast.iter_child_nodes(node), node))
+        self._scopes: dict[ast.AST, ast.AST] = {}
+        self._homes: dict[tuple[str, ast.AST], ast.AST] = {}
+        nodes: list[ast.AST] = [tree]
+        for node in nodes:  # in the order of ast.walk
+            for child in children_of(node):
+                self.parents[child] = node
+                nodes.append(child)
             self._note(node)
 
     def _note(self, node: ast.AST) -> None:
+        if isinstance(node, ast.Name):
+            (self.bindings if isinstance(node.ctx, ast.Store) else self.uses)[node.id].append(node)
+            return
         if isinstance(node, ast.FunctionDef):
             first = node.decorator_list[0].lineno if node.decorator_list else node.lineno
             self.definitions[first, node.name] = [node]
         if isinstance(node, ast.Lambda):
             self.definitions[node.lineno, "<lambda>"].append(node)
-        elif isinstance(node, ast.Name):
-            (self.bindings if isinstance(node.ctx, ast.Store) else self.uses)[node.id].append(node)
         elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
             self.stores[node.attr].append(node)
-        elif isinstance(node, ast.Global | ast.Nonlocal):
+        elif isinstance(node, _Declaration):
             self._shared.update((self.scope_of(node), name) for name in node.names)
         elif isinstance(node, ast.alias):
             self.bindings[node.asname or node.name.partition(".")[0]].append(node)
@@ -143,10 +152,18 @@ class File:
 
     def scope_of(self, node: ast.AST) -> ast.AST:
         """The innermost function, class or comprehension around the node; or else the module."""
-        return next((one for one in self.around(node) if isinstance(one, _Scope)), self.tree)
+        if node not in self._scopes:
+            scopes = (one for one in self.around(node) if isinstance(one, _Scope))
+            self._scopes[node] = next(scopes, self.tree)
+        return self._scopes[node]
 
     def home_of(self, name: str, scope: ast.AST) -> ast.AST:
         """The scope whose variable this name means in ``scope``."""
+        if (name, scope) not in self._homes:
+            self._homes[name, scope] = self._find_home(name, scope)
+        return self._homes[name, scope]
+
+    def _find_home(self, name: str, scope: ast.AST) -> ast.AST:
         binds = any(self.scope_of(one) is scope for one in self.bindings[name])
         if scope is self.tree or (binds and (scope, name) not in self._shared):
             return scope
@@ -158,7 +175,11 @@ class File:
 
 def file_of(path: str, variables: Mapping[str, Any]) -> File:
     """The file of some code whose globals are ``variables``.  It is empty if it can't be read."""
-    return _file("".join(linecache.getlines(path, dict(variables) if path[:1] == "<" else None)))
+    lines = linecache.getlines(path, dict(variables) if path[:1] == "<" else None)
+    # linecache returns the same list until it reads the file again.
+    if path not in _files or _files[path][0] is not lines:
+        _files[path] = lines, _file("".join(lines))
+    return _files[path][1]
 
 
 def definitions_of(function: FunctionType) -> tuple[ast.AST, ...]:
@@ -171,6 +192,7 @@ def definitions_of(function: FunctionType) -> tuple[ast.AST, ...]:
 def forget_files() -> None:
     """Free the syntax trees."""
     _file.cache_clear()
+    _files.clear()
 
 
 @lru_cache(64)
@@ -193,7 +215,7 @@ def closure_of(function: FunctionType) -> dict[str, Any]:
 
 def may_train(nodes: Iterable[ast.AST]) -> bool:
     """Whether they have a call whose name suggests training."""
-    calls = (one for node in nodes for one in ast.walk(node) if isinstance(one, ast.Call))
+    calls = (one for node in nodes for one in nodes_in(node) if isinstance(one, ast.Call))
     return any(words(last_name(one.func)) & _TRAINING for one in calls)
 
 
@@ -280,7 +302,7 @@ class Names:
 
     def has_effect(self, expression: ast.AST) -> bool:
         """Whether evaluating it seems to train, or to change a variable or an object."""
-        for node in ast.walk(expression):
+        for node in nodes_in(expression):
             if isinstance(node, ast.NamedExpr | ast.Yield | ast.YieldFrom | ast.Await):
                 return True
             if isinstance(node, ast.Call):
@@ -296,7 +318,7 @@ class Names:
                 break
             if isinstance(callee, _Function) and callee.node not in seen:
                 seen.add(callee.node)
-                inside = list(ast.walk(callee.node))
+                inside = nodes_in(callee.node)
                 if any(map(optimizes, inside)) or _sets_more_than_locals(inside):
                     return True
                 calls = (one for one in inside if isinstance(one, ast.Call))
@@ -312,11 +334,11 @@ class Names:
         if isinstance(node, ast.Return) and node.value:
             return self._is_silent(ast.Expr(node.value))
         if isinstance(node, ast.expr):
-            stored = (one for one in ast.walk(node) if not isinstance(one, ast.Name))
+            stored = (one for one in nodes_in(node) if not isinstance(one, ast.Name))
             is_set = any(isinstance(getattr(one, "ctx", None), ast.Store) for one in stored)
             return not (is_set or self.has_effect(node))
         if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
-            calls = (one for one in ast.walk(node.value) if isinstance(one, ast.Call))
+            calls = (one for one in nodes_in(node.value) if isinstance(one, ast.Call))
             if not all(map(self._prepares, calls)):
                 return False
         if isinstance(node, ast.AugAssign):  # in place, for a tensor
@@ -590,7 +612,7 @@ def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
         if isinstance(callee, _Object) and callee.kind is type:
             yield _Object(callee.value)
         elif isinstance(callee, _Function) and isinstance(callee.node, ast.FunctionDef):
-            returns = (one for one in ast.walk(callee.node) if isinstance(one, ast.Return))
+            returns = (one for one in nodes_in(callee.node) if isinstance(one, ast.Return))
             values: list[ast.AST | None] = [one.value for one in returns if one.value]
             for value in values or [None]:
                 yield from callee.names._deeper()._meanings(value)

@@ -32,6 +32,7 @@ from ftrain.runtime.extensions.experiment.set_up import (
 from ftrain.runtime.state.data.content import Content, digest_content
 from ftrain.runtime.state.owner import ReadSaved
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.step.restore.restorer import collector_paused
 
 _UNCHECKED = Content("", "the settings, the code, the weights and the data")
 _NO_DATA = Content("", "the data, which ftrain is not given")
@@ -103,7 +104,8 @@ class Comparison:
     def _description(self, *, in_full: bool, released: bool = False) -> dict[str, str]:
         if (in_full, released) not in self._descriptions:
             describe = guarded(FINGERPRINTS)(describe_set_up)
-            found = describe(self._run, self._call, in_full=in_full, released=released)
+            with collector_paused():  # a large code base's syntax trees have millions of objects
+                found = describe(self._run, self._call, in_full=in_full, released=released)
             written = dict.fromkeys(self._written, UNKNOWN)
             self._descriptions[in_full, released] = {} if found is None else found | written
         return self._descriptions[in_full, released]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import functools
 import inspect
@@ -33,6 +32,7 @@ from ftrain.runtime.extensions.experiment.callees import closure_of, definitions
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
 from ftrain.runtime.extensions.experiment.harmless import is_harmless
 from ftrain.runtime.extensions.experiment.source import Code, Read, code_of
+from ftrain.runtime.extensions.experiment.syntax import nodes_in
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.values.objects import (
     attributes,
@@ -410,7 +410,7 @@ class Description:
         """Whether it is a function of the script that trains, whatever its name says."""
         function = None if self._released else self._own_function(value)
         nodes = definitions_of(function) if function else ()
-        return any(optimizes(one) for node in nodes for one in ast.walk(node))
+        return any(optimizes(one) for node in nodes for one in nodes_in(node))
 
     def _add_function(self, value: Any, owner: object = None) -> Code | None:
         if (function := self._own_function(value)) is None:

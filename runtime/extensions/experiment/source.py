@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from itertools import compress
+from functools import cache, lru_cache, partial
 from types import FrameType, FunctionType
 from typing import Any
 
@@ -21,9 +20,11 @@ from ftrain.runtime.extensions.experiment.callees import (
     forget_files,
     may_train,
 )
+from ftrain.runtime.extensions.experiment.syntax import children_of, nodes_in
 
 _RETURN_LOSS = {"forward", "training_step", "compute_loss"}
 _SESSION_LOOPS = {"steps", "epochs", "begin_step"}
+_BLOCKS = {"body", "orelse", "finalbody", "handlers", "cases"}  # the fields that hold statements
 _Loop = ast.For | ast.While
 
 
@@ -66,7 +67,7 @@ def code_of(function: FunctionType, *, released: bool = False, owner: object = N
 def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
     """The loops that a frame is in or has over a Session, but for those around ``set_up_line``."""
     tree = file_of(frame.f_code.co_filename, frame.f_globals).tree
-    around = [one for one in ast.walk(tree) if _is_function_at(one, frame)]
+    around = [one for one in nodes_in(tree) if _is_function_at(one, frame)]
     scope = around[-1] if around else tree
     loops = _outer_loops(scope, set_up_line)
     current = [one for one in loops if _contains(one, frame.f_lineno)]
@@ -102,21 +103,21 @@ def _outer_loops(node: ast.AST, set_up_line: int) -> list[_Loop]:
 
 
 def _is_over_session(loop: _Loop) -> bool:
-    calls = (one for one in ast.walk(loop) if isinstance(one, ast.Call))
+    calls = (one for one in nodes_in(loop) if isinstance(one, ast.Call))
     return any(last_name(one.func) in _SESSION_LOOPS for one in calls)
 
 
 def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
     """Without ``names``, by the rule of version 0.5.0."""
-    statements = _statements(nodes)
-    idle = (_is_idle(one, names) if names else _was_idle(one) for one in statements)
-    return _code(nodes, tuple(idle))
-
-
-def _statements(nodes: Iterable[ast.AST]) -> list[ast.stmt]:
-    """The statements in them, in an order that a copy has too.  A lambda's copy is a statement."""
-    roots = (one for one in nodes if not isinstance(one, ast.Expr))
-    return [one for root in roots for one in ast.walk(root) if isinstance(one, ast.stmt)]
+    is_idle = cache(partial(_is_idle, names=names) if names else _was_idle)
+    pruner = _Pruner(is_idle)
+    kept = pruner.block(nodes)
+    if pruner.keeps_dicts:
+        inside = (one for node in kept for one in nodes_in(node))
+        read = {one.id for one in inside if isinstance(one, ast.Name) and not _is_stored(one)}
+        pruner = _Pruner(is_idle, still_read=read)
+        pruner.block(nodes)
+    return _code(nodes, frozenset(pruner.dropped))
 
 
 def _is_idle(node: ast.stmt, names: Names) -> bool:
@@ -145,14 +146,10 @@ def _was_idle(node: ast.stmt) -> bool:
 
 
 @lru_cache(1024)
-def _code(nodes: tuple[ast.AST, ...], are_idle: tuple[bool, ...]) -> Code:
-    # A copy through text, since the original's line numbers are still needed.
-    tree = ast.parse("\n".join(map(ast.unparse, nodes)))
-    idle = set(compress(_statements(tree.body), are_idle))
-    tree = _WithoutLogging(idle).visit(tree)
-    names = (one for one in ast.walk(tree) if isinstance(one, ast.Name) and not _is_stored(one))
-    tree = _WithoutLogging(idle, still_read={one.id for one in names}).visit(tree)
-    inside = list(ast.walk(tree))
+def _code(nodes: tuple[ast.AST, ...], idle: frozenset[ast.AST]) -> Code:
+    kept = _Pruner(idle.__contains__, still_read=()).block(nodes)
+    tree = ast.Module([ast.Expr(one) if isinstance(one, ast.Lambda) else one for one in kept], [])
+    inside = nodes_in(tree)
     assigned = {one.arg for one in inside if isinstance(one, ast.arg)}
     assigned |= {one.id for one in inside if isinstance(one, ast.Name) and _is_stored(one)}
     changed = [one for one in inside if isinstance(one, ast.Attribute) and _is_stored(one)]
@@ -181,14 +178,14 @@ def _of_loss(nodes: Collection[ast.AST]) -> frozenset[str]:
         if isinstance(node, ast.Call) and "backward" in words(last_name(node.func)):
             pending.append(node)
         elif isinstance(node, ast.FunctionDef) and node.name in _RETURN_LOSS:
-            pending += (one for one in ast.walk(node) if isinstance(one, ast.Return))
+            pending += (one for one in nodes_in(node) if isinstance(one, ast.Return))
         elif isinstance(node, ast.Assign | ast.AugAssign):
-            for one in ast.walk(node):
+            for one in nodes_in(node):
                 if isinstance(one, ast.Name) and _is_stored(one):
                     sources.setdefault(one.id, []).append(node.value)
     found: set[str] = set()
     while pending:
-        for name in map(last_name, ast.walk(pending.pop())):
+        for name in map(last_name, nodes_in(pending.pop())):
             found.add(name)
             pending += sources.pop(name, ())
     return frozenset(found)
@@ -208,13 +205,16 @@ def _changed_in_place(nodes: Iterable[ast.AST]) -> Iterator[Any]:
                 yield node.value
 
 
-def _reads(node: ast.AST) -> Iterator[Read]:
-    if (read := _read(node)) is not None:
+def _reads(root: ast.AST) -> Iterator[Read]:
+    pending = [root]
+    while pending:
+        node = pending.pop()
+        if (read := _read(node)) is None:
+            pending += reversed(children_of(node))
+            continue
         yield read
-        others = node.args[1:] if isinstance(node, ast.Call) else []  # a default value
-        yield from (one for child in others for one in _reads(child))
-    else:
-        yield from (one for child in ast.iter_child_nodes(node) for one in _reads(child))
+        if isinstance(node, ast.Call):
+            pending += reversed(node.args[1:])  # a default value
 
 
 def _read(node: ast.AST) -> Read | None:
@@ -245,30 +245,50 @@ def _item(holder: ast.AST, key: ast.AST) -> Read | None:
     return whole and Read(whole.variable, (*whole.steps, key.value), whole.attributes)
 
 
-class _WithoutLogging(ast.NodeTransformer):
-    """Drops docstrings, and the ``idle`` statements whose blocks hold nothing else.
+class _Pruner:
+    """Copies statements without docstrings, and without the idle ones that hold no others.
 
-    An idle assignment is of a dict.  It was made to be saved, unless it is ``still_read``.
+    ``is_idle`` follows calls into other files, so it is asked only where its answer decides.  An
+    idle assignment is of a dict.  It was made to be saved, unless it is ``still_read``.  Without
+    that argument, all assignments stay.
     """
 
     def __init__(
-        self, idle: Collection[ast.AST], still_read: Collection[str] | None = None
+        self, is_idle: Callable[[ast.stmt], bool], still_read: Collection[str] | None = None
     ) -> None:
-        self._idle = idle
+        self.dropped: list[ast.stmt] = []  # the idle ones
+        self.keeps_dicts = False
+        self._is_idle = is_idle
         self._still_read = still_read
 
-    def visit(self, node: ast.AST) -> Any:
+    def block(self, nodes: Iterable[ast.AST]) -> list[Any]:
+        """What is left of them.  The copies share the originals' expressions."""
+        return [kept for one in nodes if (kept := self._pruned(one)) is not None]
+
+    def _pruned(self, node: ast.AST) -> ast.AST | None:
         is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
         if is_text or isinstance(node, ast.Pass):
             return None
-        self.generic_visit(node)
-        if node not in self._idle:
+        if isinstance(node, ast.Lambda):
             return node
-        if isinstance(node, ast.Assign):
-            read = self._still_read
-            if read is None:
-                return node
-            unread = (isinstance(one, ast.Name) and one.id not in read for one in node.targets)
-            return None if all(unread) else node
-        inside = (one for one in ast.walk(node) if one is not node)
-        return node if any(isinstance(one, ast.stmt) for one in inside) else None
+        blocks = {name: self.block(getattr(node, name)) for name in node._fields if name in _BLOCKS}
+        kept = type(node)(**vars(node) | blocks) if blocks else node
+        if isinstance(node, ast.stmt) and self._may_go(kept) and self._is_idle(node):
+            self.dropped.append(node)
+            return None
+        return kept
+
+    def _may_go(self, node: ast.AST) -> bool:
+        if not isinstance(node, ast.Assign):
+            return not _holds_statement(node)
+        read = self._still_read
+        if read is None:
+            self.keeps_dicts |= isinstance(node.value, ast.Dict)
+            return False
+        return all(isinstance(one, ast.Name) and one.id not in read for one in node.targets)
+
+
+def _holds_statement(node: ast.AST) -> bool:
+    """Whether one of its blocks does, which includes those of its ``except`` clauses."""
+    inside = (one for name in node._fields if name in _BLOCKS for one in getattr(node, name))
+    return any(isinstance(one, ast.stmt) or _holds_statement(one) for one in inside)

@@ -42,6 +42,7 @@ from ftrain.runtime.state.values.objects import has_met_installed_module
 from ftrain.runtime.state.values.walker import Budget, Reading, Walker
 from ftrain.runtime.step.observers.base import StepObserver
 from ftrain.runtime.step.observers.views import StepView
+from ftrain.runtime.step.restore.restorer import collector_paused
 
 _NO_INVENTORY = "the restored state has no inventory of the script's values"
 _TOO_MANY = "the script has more values than an inventory holds"
@@ -146,7 +147,8 @@ class ResumeObserver(StepObserver):
     def _look_first(self) -> None:
         run, same_process = self._run, self._run in _inventories
         saved, run.restored_inventory = run.restored_inventory, None
-        taken = _inventories.setdefault(run, Inventory()).take(run)
+        with collector_paused():  # the first inventory of a large code base makes many objects
+            taken = _inventories.setdefault(run, Inventory()).take(run)
         self._suspects = list(self._overwritten())
         if not run.step:
             self._first = replace(self._first, incomplete="the job has started again from step 0")
