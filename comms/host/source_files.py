@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 import sysconfig
-from pathlib import PurePath
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
 
 import ftrain
 
@@ -17,14 +20,47 @@ _LIBRARY_ROOTS = (
 
 
 def is_library_file(path: str, directory: str = "") -> bool:
-    """Whether a file belongs to an installed package, and not to the script in ``directory``."""
+    """Whether a file is in ``site-packages``, and is not the script's in ``directory``."""
     if directory:  # a virtual environment may be in there
         path = path.removeprefix(os.path.join(directory, ""))
-    return not _LIBRARY_FOLDERS.isdisjoint(PurePath(path).parts)
+    return not _LIBRARY_FOLDERS.isdisjoint(path.split(os.sep))
 
 
 def is_own_file(path: object, directory: str = "") -> bool:
-    """Whether a module's file is the user's: not Python's, ftrain's or an installed library's."""
+    """Whether a module's file may be the user's: not Python's, ftrain's or in ``site-packages``."""
     if not isinstance(path, str) or path.startswith(_LIBRARY_ROOTS):
         return False
     return not is_library_file(path, directory)
+
+
+def is_source_tree_file(path: object, directory: str = "") -> bool:
+    """As :func:`is_own_file`, but false for what an installer has put into another folder."""
+    return is_own_file(path, directory) and not is_installed(str(path))
+
+
+def is_installed(path: str) -> bool:
+    """Whether a file or a package's folder was installed into an entry of ``sys.path``.
+
+    ``pip install --target`` lists its files there.  An editable install lists no source file.
+    """
+    for entry in sys.path:
+        folder = os.path.join(str(entry), "")
+        is_inside = os.path.isabs(folder) and path.startswith(folder)
+        if is_inside and path.removeprefix(folder) in installed_in(Path(folder)):
+            return True
+    return False
+
+
+@cache
+def installed_in(folder: Path) -> frozenset[str]:
+    """The files in the records of the packages that are installed in ``folder``.
+
+    Their top folders are there too, because a namespace package has no file.
+    """
+    found: set[str] = set()
+    with suppress(OSError):
+        for name in (one for one in os.listdir(folder) if one.endswith(".dist-info")):
+            with suppress(OSError):
+                lines = (folder / name / "RECORD").read_text("utf-8", "replace").splitlines()
+                found.update(line.partition(",")[0] for line in lines)
+    return frozenset(found | {path.partition("/")[0] for path in found})

@@ -184,6 +184,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.waits": ("launch.agent.timeouts",),
     "launch.words": ("launch.common.formatting",),
     "launch.worker.rank_main": ("launch.worker.rank_main", "launch.worker.program"),
+    "launch.worker.script_imports": ("launch.worker.script_imports", "_compat.scanning"),
     "launch.worker_link": ("launch.agent.fork_server_client",),
     "launch.worker_messages": ("launch.worker.messages",),
     "launch.worker_server": ("launch.worker.fork_server",),

@@ -14,11 +14,12 @@ import time
 import types
 import zlib
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from ftrain.comms.environment import changed_variables, environment_snapshot
-from ftrain.comms.host.source_files import is_own_file
+from ftrain.comms.host.source_files import is_own_file, is_source_tree_file
+from ftrain.launch.worker.messages import FileStamp, stamp_file
 from ftrain.runtime.base.patching import imports
 from ftrain.runtime.base.patching.catalog import LATE_IMPORTS
 from ftrain.runtime.base.patching.patches import Patches
@@ -42,7 +43,7 @@ class ImportRecorder:
         # The outermost library imports, each with the variables that were changed before it.
         self.imports: list[tuple[str, tuple[str, ...]]] = []
         self.digests: dict[str, int] = {}  # of the modules that they loaded
-        self.own_files: list[str] = []
+        self.files: list[FileStamp] = []  # of the modules outside site-packages
         self.import_s: dict[str, float] = {}  # CPU time, nested imports included
         self._directory = directory
         self._thread: int | None = threading.get_ident()
@@ -81,7 +82,7 @@ class ImportRecorder:
     def _before(self, name: str) -> Callable[[], None]:
         """Returns what to call after the import."""
         parent = _file_of(self._importing[-1]) if self._importing else None
-        is_nested = parent is not None and not is_own_file(parent, self._directory)
+        is_nested = parent is not None and not is_source_tree_file(parent, self._directory)
         if not is_nested:
             self._changed |= changed_variables(self._environment)
         return partial(self._after, name, is_nested, len(self.imports), time.thread_time())
@@ -89,8 +90,9 @@ class ImportRecorder:
     @guarded(LATE_IMPORTS)
     def _after(self, name: str, is_nested: bool, count: int, began_s: float) -> None:
         if path := own_file_of(name, self._directory):
-            self.own_files.append(path)
-            return
+            self.files.append(stamp_file(path))
+            if is_source_tree_file(path, self._directory):
+                return
         self.imports[count:] = [(name, tuple(self._changed))]
         self.import_s[name] = time.thread_time() - began_s
         self._add_digest(name)
@@ -110,7 +112,7 @@ class ImportRecorder:
 
 
 def own_file_of(name: str, directory: str) -> str:
-    """The file of an imported module if it is the user's, else ""."""
+    """The file of an imported module if it is outside ``site-packages``, else ""."""
     path = _file_of(name) or ""
     return os.path.abspath(path) if is_own_file(path, directory) and os.path.exists(path) else ""
 
@@ -161,6 +163,7 @@ def describe_module(name: str) -> list[str]:
     return sorted(lines)
 
 
+@lru_cache(4096)  # most modules and classes repeat the same names
 def _is_compared(key: str | int) -> bool:
     return abs(key) < _ADDRESS_MIN if isinstance(key, int) else not _IGNORED.match(key)
 

@@ -62,8 +62,8 @@ def record_late_imports(directory: str, files: tuple[FileStamp, ...]) -> None:
             pause.acquire(timeout=_POLL_S)
         pause.acquire(timeout=_SETTLE_S)
         recorder.stop()
-        paths = {one[0] for one in stamps} | set(map(os.fsencode, recorder.own_files))
-        hashes = [(path, _hash(path)) for path in sorted(paths)]
+        stamps.extend(recorder.files)
+        hashes = [(path, _hash(path)) for path in sorted({one[0] for one in stamps})]
         unedited = all(stamp_file(one[0]) == one for one in stamps)  # so they are what has run
         if unedited and is_on(LATE_IMPORTS):
             imports, digests = dict(recorder.imports), recorder.digests.copy()

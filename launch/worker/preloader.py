@@ -28,6 +28,7 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.host.process import describe_exit, die_with_parent, set_oom_score_adj
 from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.host.source_files import is_source_tree_file
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.transport.local import LocalSocket
 from ftrain.launch.worker.import_checks import (
@@ -43,13 +44,12 @@ from ftrain.launch.worker.import_recorder import (
     own_file_of,
 )
 from ftrain.launch.worker.late_imports import record_late_imports
-from ftrain.launch.worker.messages import FileStamp, LateImports, Preload, Preloading
+from ftrain.launch.worker.messages import FileStamp, LateImports, Preload, Preloading, stamp_file
 from ftrain.launch.worker.script_imports import (
     ANY_VARIABLE,
     Import,
-    ScriptImports,
+    ScriptScanner,
     SetVariable,
-    scan_script,
 )
 
 _TRIAL_OOM_SCORE = 1000  # the kernel kills a trial before anything that the job needs
@@ -66,7 +66,7 @@ class UnsafeImportError(Exception):
 
 
 class Preloader:
-    """Imports what :func:`scan_script` finds, and passes the effects on to each rank.
+    """Imports what the :class:`ScriptScanner` finds, and passes the effects on to each rank.
 
     Args:
         order: the script, and how many imports may run.
@@ -77,35 +77,35 @@ class Preloader:
     def __init__(
         self, order: Preload, directory: str, announce: Callable[[Preloading], None]
     ) -> None:
-        self.files: tuple[FileStamp, ...] = ()  # the imports were taken from these
         self._order = order
         self._directory = directory
         self._announce = announce
         self._count = 0
-        self._script = ScriptImports()
+        self._scanner = ScriptScanner(order.argv[0], module=order.module, directory=directory)
+        self._script = self._scanner.found
+        self._loaded_files: list[FileStamp] = []  # of libraries outside site-packages
         self._has_late_imports = False
         self._pending: list[SetVariable] = []  # precede the next import
         self._assigned: set[str] = set()
         self._unseeded: list[random.Random] = []
         self._output = {1: bytearray(), 2: bytearray()}  # by descriptor
 
+    @property
+    def files(self) -> tuple[FileStamp, ...]:
+        """The files whose edits outdate the imports so far."""
+        return (*self._script.files, *self._loaded_files) if self._count else ()
+
     def run(self) -> None:
         """Import as far as allowed. After an UnsafeImportError this process must fork no rank."""
-        try:
-            script = self._script = scan_script(
-                self._order.argv[0], module=self._order.module, directory=self._directory
-            )
-        except RecursionError:  # an expression that is too deep to scan
-            return
-        for statement, action, is_early in self._imports(script):
+        self._scanner.start()
+        for statement, action, is_early in self._imports():
             if self._count >= self._order.imports_max:
                 return
             self._announce(Preloading(self._count, statement))
             self._count += 1
-            self.files = tuple(script.files)
             effects = self._execute(action)
             if is_early:
-                _check_early_load(effects, script.later_variables)
+                _check_early_load(effects, self._script.later_variables)
 
     def run_late(self, late: LateImports, agent: LocalSocket) -> dict[str, str] | None:
         """Import what is safe of what ranks have imported; returns the others' problems.
@@ -115,6 +115,9 @@ class Preloader:
         self._has_late_imports = True
         self._pending.clear()  # the ranks have reported them as changed
         _keep_cuda_uninitialized()
+        while self._scanner.advance():
+            if _has_message(agent):
+                return None
         batches, skipped = list(_batches(late)), dict[str, str]()
         # Each import that needs a refused one tries that again, which could take minutes.
         limit_s = _children_cpu_s() + _TRIALS_S_MIN + 2 * sum(late.import_s.values())
@@ -152,7 +155,7 @@ class Preloader:
                 self._trial(server, batches, late, report.write)
             with ProcessHandle(child) as trial:
                 trial.wait(unless_readable=agent.fileno())
-            interrupted = bool(select.select([agent.fileno()], [], [], 0)[0])
+            interrupted = _has_message(agent)
             os.kill(child, signal.SIGKILL)
             with suppress(OSError):
                 os.killpg(child, signal.SIGKILL)  # what its imports have started
@@ -206,16 +209,21 @@ class Preloader:
         if problems:
             raise UnsafeImportError(problems[0])
 
-    def _imports(self, script: ScriptImports) -> Iterator[tuple[str, Callable[[], object], bool]]:
+    def _imports(self) -> Iterator[tuple[str, Callable[[], object], bool]]:
         """Each import that is still needed: its text, its action, and whether it runs early."""
+        script = self._script
         for statement in script.statements:
             if isinstance(statement, SetVariable):
                 self._pending.append(statement)
             elif not _is_imported(statement):
                 action = partial(__import__, statement.module, fromlist=statement.names)
                 yield str(statement), action, False
-        if ANY_VARIABLE in script.later_variables or script.later_packages - sys.modules.keys():
-            return  # unknown code runs before the script uses the attributes
+        while True:
+            are_imported = all(name in sys.modules for name in script.later_packages)
+            if ANY_VARIABLE in script.later_variables or not are_imported:
+                return  # unknown code runs before the script uses the attributes
+            if not self._scanner.advance():
+                break
         for name in script.attributes:
             while (lazy := _lazy_attribute(name)) is not None:
                 module, attribute = lazy
@@ -241,8 +249,11 @@ class Preloader:
         except BaseException as error:  # an import runs anybody's code; the ranks report it
             effects.problems.append(f"raises {type(error).__name__}")
         problems = effects.problems
-        loaded = sys.modules.keys() - known
-        problems += [f"imports {name}" for name in loaded if own_file_of(name, self._directory)]
+        for name in sys.modules.keys() - known:
+            if path := own_file_of(name, self._directory):
+                self._loaded_files.append(stamp_file(path))
+                if is_source_tree_file(path, self._directory):
+                    problems.append(f"imports {name}")
         # Each rank runs the script's assignment again, which would undo the import's.
         problems += [f"overwrites {name}" for name in effects.variables_written & self._assigned]
         if problems:
@@ -273,6 +284,10 @@ class Preloader:
 def _keep_cuda_uninitialized() -> None:
     """In ``torch.cuda.is_available()``, which many imports call."""
     set_variable("PYTORCH_NVML_BASED_CUDA_CHECK", "1", overwrite=False)
+
+
+def _has_message(agent: LocalSocket) -> bool:
+    return bool(select.select([agent.fileno()], [], [], 0)[0])
 
 
 def _batches(late: LateImports) -> Iterator[list[str]]:

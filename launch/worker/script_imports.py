@@ -3,24 +3,32 @@
 The fork server may run these ahead of the script, because nothing that precedes them can affect
 them. The scan follows the script's own modules, and ends at the first statement that could:
 anything but an import, a definition, or a constant assigned to an environment variable.
+
+The modules after that point matter only for imports that the server would move ahead of them.  An
+editable install has hundreds, so they are read on demand.
 """
 
 from __future__ import annotations
 
 import ast
+import importlib.metadata
 import importlib.util
 import os
+import re
 import sys
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
-from ftrain.comms.host.source_files import is_library_file
+from ftrain._compat import moved_names
+from ftrain.comms.host.source_files import is_installed, is_library_file
 from ftrain.launch.worker.messages import FileStamp, stamp_file
 
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 
+_START_BYTES = 1 << 19  # of source: about a tenth of a second
 # Under ``-m`` these count as libraries too.  Their ``__init__`` has a call that would end the scan.
 _LIBRARY_PROGRAMS = frozenset({"torchtitan"})
 # Calls and decorators that definitions may use, by the last part of their name.
@@ -60,7 +68,7 @@ class SetVariable:
 
 @dataclass(slots=True)
 class ScriptImports:
-    """The result of a scan."""
+    """The result of a scan.  Only ``statements`` is complete before the scanner is."""
 
     statements: list[Import | SetVariable] = field(default_factory=list)  # in the script's order
     attributes: list[str] = field(default_factory=list)  # "transformers.Trainer", used anywhere
@@ -70,44 +78,61 @@ class ScriptImports:
     files: list[FileStamp] = field(default_factory=list)
 
 
-def scan_script(target: str, *, module: bool, directory: str) -> ScriptImports:
-    """Scan a script file or a module for ``python -m``; ``directory`` is first in ``sys.path``."""
-    scanner = _Scanner(directory, own_package=target.partition(".")[0] if module else "")
-    if module:
-        scanner.follow_main_module(target)
-    else:
-        scanner.follow_file(os.path.abspath(target), "__main__", package="")
-    return scanner.finish()
+class ScriptScanner:
+    """Scans a script file or a module for ``python -m``; ``directory`` is first in ``sys.path``."""
 
-
-class _Scanner:
-    def __init__(self, directory: str, own_package: str) -> None:
+    def __init__(self, target: str, *, module: bool, directory: str) -> None:
+        self.found = ScriptImports()
+        self._target = target
+        self._is_module = module
         self._directory = directory
-        self._own_package = own_package
-        self._found = ScriptImports()
+        self._own_package = target.partition(".")[0] if module else ""
         self._ended = False
-        self._trees: dict[str, ast.Module] = {}  # of the script's own files
+        self._paths: set[str] = set()  # of the script's own files, read or not
+        self._unread: deque[tuple[str, str, str]] = deque()  # path, module name, package
+        self._unsearched: deque[ast.Module] = deque()
+        self._read_bytes = 0
         self._replayed: set[ast.AST] = set()
+        self._used: dict[str, None] = {}
 
-    def finish(self) -> ScriptImports:
-        """Add what the files do with libraries and the environment anywhere."""
-        used: dict[str, None] = {}
-        patched = self._found.patched
-        for tree in self._trees.values():
-            nodes = list(ast.walk(tree))
-            aliases = dict(pair for node in nodes for pair in _aliases(node))
-            for node in nodes:
-                if node not in self._replayed:
-                    self._found.later_variables.update(_written_variables(node))
-                if isinstance(node, ast.Attribute) and (name := _dotted(node, aliases)):
-                    used[name] = None
-                if patched_name := _patched(node, aliases):
-                    patched.add(patched_name.partition(".")[0])
+    def start(self) -> None:
+        """Find the statements, and read the nearest other modules, so that edits to them show."""
+        if self._is_module:
+            self._follow_main_module(self._target)
+        else:
+            self._follow_file(os.path.abspath(self._target), "__main__", package="")
+        while self._unread and self._read_bytes < _START_BYTES:
+            self._read(*self._unread.popleft())
+
+    def advance(self) -> bool:
+        """Read or search one more file.  False once the result is complete."""
+        if self._unread:
+            self._read(*self._unread.popleft())
+            return True
+        if self._unsearched:
+            try:
+                self._search(self._unsearched.popleft())
+            except RecursionError:  # an expression that is too deep to scan
+                self._end_unknown()
+            return True
         # A lazy module that is loaded early would keep what the script replaces before its use.
-        self._found.attributes = [name for name in used if name.partition(".")[0] not in patched]
-        return self._found
+        patched = self.found.patched
+        self.found.attributes = [one for one in self._used if one.partition(".")[0] not in patched]
+        return False
 
-    def follow_main_module(self, name: str) -> None:
+    def _search(self, tree: ast.Module) -> None:
+        """Add what a file does with libraries and the environment anywhere."""
+        nodes = list(ast.walk(tree))
+        aliases = dict(pair for node in nodes for pair in _aliases(node))
+        for node in nodes:
+            if node not in self._replayed:
+                self.found.later_variables.update(_written_variables(node))
+            if isinstance(node, ast.Attribute) and (name := _dotted(node, aliases)):
+                self._used[name] = None
+            if patched_name := _patched(node, aliases):
+                self.found.patched.add(patched_name.partition(".")[0])
+
+    def _follow_main_module(self, name: str) -> None:
         """Scan a module in the order in which ``python -m name`` runs it: its packages first."""
         specs = list(_find_specs(f"{name}.__main__"))
         if self._own_package in _LIBRARY_PROGRAMS:
@@ -117,26 +142,35 @@ class _Scanner:
         for spec in specs:
             self._follow_spec(spec, "__main__" if spec is specs[-1] else spec.name)
 
-    def follow_file(self, path: str, name: str, package: str) -> None:
-        """Scan one of the script's own files, once."""
-        if path in self._trees:
+    def _follow_file(self, path: str, name: str, package: str) -> None:
+        """Scan one of the script's own files, once.  After the end, their order does not matter."""
+        if path in self._paths:
             return
-        self._found.files.append(stamp_file(path))
+        self._paths.add(path)
+        self.found.files.append(stamp_file(path))
+        if self._ended:
+            self._unread.append((path, name, package))
+        else:
+            self._read(path, name, package)
+
+    def _read(self, path: str, name: str, package: str) -> None:
         try:
-            tree = self._trees[path] = ast.parse(Path(path).read_bytes())
-        except (OSError, SyntaxError, ValueError):  # the ranks report it
+            source = Path(path).read_bytes()
+            tree = ast.parse(source)
+            self._read_bytes += len(source)
+            self._unsearched.append(tree)
+            self._follow_block(tree.body, name, package)
+        except (OSError, SyntaxError, ValueError, RecursionError):  # the ranks report real errors
             self._end_unknown()
-            return
-        self._follow_block(tree.body, name, package)
 
     def _end_unknown(self) -> None:
         """End the scan at code that can't be read, and so may set any variable."""
         self._ended = True
-        self._found.later_variables.add(ANY_VARIABLE)
+        self.found.later_variables.add(ANY_VARIABLE)
 
     def _follow_spec(self, spec: ModuleSpec, name: str) -> None:
         if spec.origin is not None:  # a namespace package has no code
-            self.follow_file(spec.origin, name, spec.parent or "")
+            self._follow_file(spec.origin, name, spec.parent or "")
 
     def _follow_block(self, block: Sequence[ast.stmt], name: str, package: str) -> None:
         for node in block:
@@ -148,7 +182,7 @@ class _Scanner:
             elif isinstance(node, ast.Try):  # an import that fails ends the preloading
                 self._follow_block([*node.body, *node.orelse, *node.finalbody], name, package)
             elif not self._ended and (assignment := _constant_assignment(node)):
-                self._found.statements.append(assignment)
+                self.found.statements.append(assignment)
                 self._replayed.update(ast.walk(node))
             elif not _is_definition(node):
                 self._ended = True
@@ -162,20 +196,30 @@ class _Scanner:
                     self._follow_spec(found, found.name)
         elif top in sys.stdlib_module_names:
             return
-        elif spec is None or self._ended:
+        elif spec is None or self._ended or self._requires_own_code(top):
             self._ended = True
-            self._found.later_packages.add(top)
+            self.found.later_packages.add(top)
         else:
-            self._found.statements.append(statement)
+            self.found.statements.append(statement)
+
+    def _requires_own_code(self, library: str) -> bool:
+        """Whether its metadata names a package of the user's, as peft names a cloned transformers.
+
+        A server that imported that package would have to be replaced, and import torch again.
+        """
+        specs = (next(_find_specs(name), None) for name in _missing_requirements(library))
+        return any(spec is not None and spec.origin and self._is_own(spec) for spec in specs)
 
     def _is_own(self, spec: ModuleSpec) -> bool:
-        """The user's code, which includes editable installs and what PYTHONPATH leads to."""
+        """The user's code, which includes editable installs and source trees on PYTHONPATH."""
         if spec.name == "ftrain":
             return False
         paths = [spec.origin] if spec.origin else list(spec.submodule_search_locations or ())
         if spec.name in sys.stdlib_module_names:
             return any(os.path.dirname(path) == self._directory for path in paths)
-        installed = all(is_library_file(path, self._directory) for path in paths)
+        installed = all(
+            is_library_file(path, self._directory) or is_installed(path) for path in paths
+        )
         return spec.name == self._own_package or not installed
 
 
@@ -197,6 +241,16 @@ def _find_specs(name: str) -> Iterator[ModuleSpec]:
             return
         prefix = f"{whole.name}."
         spec = PathFinder.find_spec(rest.pop(0), whole.submodule_search_locations)
+
+
+def _missing_requirements(library: str) -> list[str]:
+    """The packages that a library always requires, and that are not imported yet."""
+    try:
+        lines = [] if library in sys.modules else importlib.metadata.requires(library) or []
+    except (ImportError, OSError, ValueError):  # it has no metadata under this name
+        return []
+    names = (re.split(r"[^\w-]", line)[0].replace("-", "_") for line in lines if ";" not in line)
+    return [name for name in names if name not in sys.modules]
 
 
 def _imports(node: ast.Import | ast.ImportFrom, package: str) -> list[Import]:
@@ -308,3 +362,6 @@ def _patched(node: ast.AST, aliases: dict[str, str]) -> str:
         case ast.Call(ast.Name("setattr"), [owner, *_]):
             return _dotted(owner, aliases)
     return ""
+
+
+__getattr__ = moved_names(__name__)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import random
 import sys
 import weakref
 from collections import deque
-from contextlib import suppress
-from functools import cache
 from itertools import islice
 from pathlib import Path
 from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
@@ -17,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.comms.host.source_files import is_own_file
+from ftrain.comms.host.source_files import installed_in, is_own_file
 
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 GENERATORS = (
@@ -175,19 +172,7 @@ def _is_installed(module: str, path: str) -> bool:
     parents = Path(path).parents
     if depth >= len(parents):
         return False
-    return Path(path).relative_to(parents[depth]).as_posix() in _installed_in(parents[depth])
-
-
-@cache
-def _installed_in(folder: Path) -> frozenset[str]:
-    """The source files in the records of the packages that are installed in ``folder``."""
-    found: set[str] = set()
-    with suppress(OSError):
-        for name in (one for one in os.listdir(folder) if one.endswith(".dist-info")):
-            with suppress(OSError):
-                lines = (folder / name / "RECORD").read_text("utf-8", "replace").splitlines()
-                found.update(line.partition(",")[0] for line in lines)
-    return frozenset(found)
+    return Path(path).relative_to(parents[depth]).as_posix() in installed_in(parents[depth])
 
 
 def is_outside_site_packages(module: str) -> bool:

@@ -5,13 +5,14 @@ import threading
 
 import forked_script
 import pytest
-from test_script_imports import warm, write  # noqa: F401
+from test_script_imports import install, warm, write  # noqa: F401
 
 from ftrain.comms.environment import changed_variables, environment_snapshot, watch_environment
 from ftrain.comms.files.handoff import Handoff
 from ftrain.comms.host.host_memory import HostMemory
 from ftrain.launch.worker import late_imports
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
+from ftrain.launch.worker.messages import stamp_file
 
 # A forked rank runs the script; then its parent preloads what the rank has recorded.
 PRELOAD = """
@@ -116,8 +117,22 @@ def test_recorder_lists_outermost_library_imports_of_its_thread(tmp_path, monkey
         recorder.stop()
     assert recorder.imports == [("late_a", ()), ("late_c", ("LATE_MODE",))]
     assert set(recorder.digests) == {"late_a", "late_b", "late_c"}
-    assert recorder.own_files == [str(tmp_path / "late_own.py")]
+    assert recorder.files == [stamp_file(tmp_path / "late_own.py")]
     assert len(caught.traceback) == 1  # no frame of the recorder
+
+
+def test_recorder_takes_an_installed_package_for_a_library_and_notes_its_files(
+    tmp_path, monkeypatch
+):
+    install(tmp_path, {"late_target/__init__.py": "from . import part", "late_target/part.py": ""})
+    monkeypatch.syspath_prepend(tmp_path)
+    recorder = ImportRecorder(str(tmp_path))
+    try:
+        __import__("late_target")
+    finally:
+        recorder.stop()
+    assert recorder.imports == [("late_target", ())]
+    assert set(recorder.files) == set(map(stamp_file, tmp_path.glob("late_target/*.py")))
 
 
 def test_snapshot_of_the_environment_is_no_dependency_of_a_cached_function(monkeypatch):

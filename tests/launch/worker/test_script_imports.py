@@ -1,5 +1,6 @@
 """Which of a script's imports the fork server may preload."""
 
+import ast
 import json
 import shutil
 import subprocess
@@ -10,7 +11,9 @@ import forked_script
 import pytest
 from serving import Serving
 
-from ftrain.launch.worker.messages import ServerReady
+from ftrain.comms.transport.local import pair
+from ftrain.launch.worker.messages import InterruptLateImports, LateImports, Preload, ServerReady
+from ftrain.launch.worker.preloader import Preloader
 from ftrain.launch.worker.script_imports import Import, SetVariable, scan_script
 
 LAZY = """
@@ -29,6 +32,12 @@ def write(folder, files):
         path = folder / name.replace("@", "site-packages/")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(textwrap.dedent(text))
+
+
+def install(folder, files):
+    """As ``pip install --target`` leaves them."""
+    record = "".join(f"{name},sha256=a,1\n" for name in files)
+    write(folder, {**files, "installed-1.0.dist-info/RECORD": record})
 
 
 @pytest.fixture
@@ -92,6 +101,84 @@ def test_scan_takes_an_installed_torchtitan_for_a_library(scan):
     }
     found = scan(files, module="torchtitan.train")
     assert found.statements == [Import("torchtitan"), Import("torchtitan.trainer", ("Trainer",))]
+
+
+@pytest.mark.parametrize("first", ["big/__init__.py", "big/core/__init__.py"])
+def test_scan_takes_what_pip_has_installed_in_any_folder_for_a_library(
+    scan, tmp_path, monkeypatch, first
+):
+    install(tmp_path / "target", {first: "start()", "big/core/model.py": "start()"})
+    write(tmp_path / "target", {"copied.py": "import one"})
+    monkeypatch.syspath_prepend(tmp_path / "target")
+    found = scan({"train.py": "import big.core.model, copied"})
+    assert found.statements == [Import("big.core.model"), Import("one")]
+    assert [stamp[0].rpartition(b"/")[2] for stamp in found.files] == [b"train.py", b"copied.py"]
+
+
+@pytest.mark.parametrize(
+    ("requirement", "continues"),
+    [("my-clone>=5", False), ("my-clone; extra == 'dev'", True), ("one", True), ("absent", True)],
+)
+def test_scan_ends_at_a_library_that_requires_the_users_code(scan, requirement, continues):
+    files = {
+        "train.py": "import one, two",
+        "my_clone/__init__.py": "",
+        "@two-1.0.dist-info/METADATA": f"Name: two\nRequires-Dist: {requirement}\n",
+    }
+    assert scan(files).statements == [Import("one"), Import("two")][: 1 + continues]
+
+
+@pytest.mark.parametrize("modules", [100, 400])
+def test_start_parses_the_same_few_files_of_a_clone_of_any_size(tmp_path, monkeypatch, modules):
+    """The rest is read before the late imports, unless a restart needs the server."""
+    files = {f"clone/part{number}.py": "#" * 100_000 for number in range(modules)}
+    parts = "".join(f"from . import part{number}\n" for number in range(modules))
+    files["clone/__init__.py"] = f"start()\nimport absent\n{parts}"
+    write(tmp_path, {**files, "train.py": "import clone, mine", "mine.py": ""})
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+    parsed = []
+    parse = ast.parse
+    with monkeypatch.context() as counting:
+        counting.setattr(ast, "parse", lambda source: parsed.append(source) or parse(source))
+        order = Preload((str(tmp_path / "train.py"),), False, (), 99)
+        preloader = Preloader(order, str(tmp_path), id)
+        preloader.run()
+        at_start = len(parsed)
+        agent, server = pair()
+        with agent, server:
+            agent.send(InterruptLateImports())
+            interrupted = preloader.run_late(LateImports({}, {}, {}, ()), server)
+            at_interruption = len(parsed)
+            server.receive()
+            skipped = preloader.run_late(LateImports({}, {}, {}, ()), server)
+    assert (at_start, at_interruption, len(parsed)) == (8, 9, modules + 3)
+    assert (interrupted, skipped) == (None, {})
+
+
+FILES = """
+    import json, os, sys
+    from ftrain.launch.worker.messages import Preload
+    from ftrain.launch.worker.preloader import Preloader
+    sys.path.append(os.path.abspath("target"))
+    preloader = Preloader(Preload(("train.py",), False, (), 99), os.getcwd(), id)
+    preloader.run()
+    watched = sorted(os.path.relpath(stamp[0]).decode() for stamp in preloader.files)
+    print(json.dumps([watched, "big.part" in sys.modules, "mine" in sys.modules]), flush=True)
+    os._exit(0)
+"""
+
+
+@pytest.mark.usefixtures("warm")
+@pytest.mark.slow
+def test_installed_package_outside_site_packages_is_preloaded_and_watched_for_edits(tmp_path):
+    install(tmp_path / "target", {"big/__init__.py": "from . import part", "big/part.py": ""})
+    files = {"train.py": "import big\nstart()\nimport mine", "mine.py": "import absent, other"}
+    write(tmp_path, {**files, "other.py": "", "preload.py": FILES})
+    done = forked_script.python(tmp_path, "preload.py")
+    assert done.returncode == 0, done.stderr
+    watched = ["mine.py", "other.py", "target/big/__init__.py", "target/big/part.py", "train.py"]
+    assert json.loads(done.stdout) == [watched, True, False]
 
 
 PRELOAD = """

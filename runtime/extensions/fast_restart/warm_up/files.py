@@ -21,7 +21,7 @@ from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
 from ftrain.comms.environment import current_environment
-from ftrain.comms.host.source_files import is_own_file
+from ftrain.comms.host.source_files import is_source_tree_file
 from ftrain.runtime.base.collective_kernels import never_compiled
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.fast_restart.compiler.files import default_cache_directory
@@ -237,7 +237,7 @@ def _called_by_script(frame: FrameType) -> bool:
     for one, _ in traceback.walk_stack(frame):
         package = str(one.f_globals.get("__name__")).partition(".")[0]
         if package != "ftrain" and package not in sys.stdlib_module_names:
-            return is_own_file(one.f_code.co_filename)
+            return is_source_tree_file(one.f_code.co_filename)
     return False
 
 

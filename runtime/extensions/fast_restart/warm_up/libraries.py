@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftrain.comms.environment import watch_environment
-from ftrain.comms.host.source_files import is_own_file
+from ftrain.comms.host.source_files import is_source_tree_file
 from ftrain.runtime.base.collective_kernels import never_compiled
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.fast_restart.warm_up.settings import Settings
@@ -85,7 +85,7 @@ class Libraries:
 
     def _import(self, execute: _Call, loader: Any, module: types.ModuleType) -> None:
         in_main = threading.current_thread() is threading.main_thread()
-        if is_own_file(loader.path) or not in_main:
+        if is_source_tree_file(loader.path) or not in_main:
             return execute(loader, module)  # type: ignore[no-any-return]
         with nullcontext() if self._importing else self._settings.keeping_changes():
             self._importing.append(loader.name)
@@ -121,7 +121,7 @@ class Libraries:
 
     def _at_exit(self, register: _Call, handler: _Call, /, *more: Any, **named: Any) -> Any:
         callers = (frame for frame in _callers() if not _module_of(frame).startswith("ftrain."))
-        if self._owns(handler) or is_own_file(next(callers).f_code.co_filename):
+        if self._owns(handler) or is_source_tree_file(next(callers).f_code.co_filename):
             self._exit_handlers.append(handler)
         return register(handler, *more, **named)
 
@@ -144,7 +144,7 @@ class Libraries:
         reader = _module_of(frame)
         if compiling:
             self.traces_have_rank |= not reader.startswith(_REPORT_ON_COMPILING)
-        elif not is_own_file(frame.f_code.co_filename):
+        elif not is_source_tree_file(frame.f_code.co_filename):
             # torch's logging asks for each message.
             importing = [] if reader.startswith("torch._logging") else self._importing[-1:]
             unknown = (one for one in (reader, *importing) if one.partition(".")[0] not in _KNOWN)

@@ -18,7 +18,7 @@ from contextlib import suppress
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any
 
-from ftrain.comms.host.source_files import is_own_file
+from ftrain.comms.host.source_files import is_source_tree_file
 from ftrain.runtime.base.patching.patches import Patches
 
 _OF_EVERY_CLASS = ("__dict__", "__weakref__", "__module__", "__doc__")
@@ -97,10 +97,10 @@ class OwnCode:
 
     def _get_code(self, get: Callable[..., Any], loader: Any, name: str) -> Any:
         code = get(loader, name)
-        return self.same_code(code) if code and is_own_file(code.co_filename) else code
+        return self.same_code(code) if code and is_source_tree_file(code.co_filename) else code
 
     def _create_module(self, create: Callable[..., Any], loader: Any, spec: ModuleSpec) -> Any:
-        if not is_own_file(spec.origin):
+        if not is_source_tree_file(spec.origin):
             return create(loader, spec)
         module = self._modules.setdefault((spec.name, spec.origin), types.ModuleType(spec.name))
         if any(module is one for _, one in self._imported):  # this run loads it a second time
