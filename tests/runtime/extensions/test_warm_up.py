@@ -95,6 +95,17 @@ def test_traces_of_the_users_classes_last_until_a_value_or_the_text_changes(runs
     assert results == [(4, 1), (4, 1), (5, 2), (1, 3)]
 
 
+def test_a_package_that_pip_installed_elsewhere_stays_imported_like_its_preloaded_parts(runs):
+    (runs.folder / "some_library.py").write_text("def double(x): return 2 * x")
+    (runs.folder / "some_library-1.0.dist-info").mkdir()
+    (runs.folder / "some_library-1.0.dist-info/RECORD").write_text("some_library.py,sha256=a,1\n")
+    (runs.folder / "own_script.py").write_text("import some_library")
+    with runs("own_script"):
+        pass
+    assert sys.modules["some_library"].double(1) == 2
+    assert "own_script" not in sys.modules
+
+
 def test_what_the_script_sets_is_undone_and_what_a_library_sets_at_import_stays(runs, monkeypatch):
     (runs.folder / "site-packages/some_library.py").write_text(
         "import os\nos.environ['OF_LIBRARY'] = '1'\ndef double(x): return 2 * x\nHOOKS = []"
