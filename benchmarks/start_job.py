@@ -1,5 +1,7 @@
 """The training that ``start.py`` measures: a Trainer script that knows nothing of ftrain."""
 
+from __future__ import annotations
+
 import json
 import os
 import time
