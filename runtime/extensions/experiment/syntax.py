@@ -12,7 +12,8 @@ _LEAF_FIELDS = frozenset({"ctx", "op", "ops", "id", "attr", "arg", "type_comment
 def children_of(node: ast.AST) -> list[ast.AST]:
     """As ``ast.iter_child_nodes``, without operators and contexts."""
     found: list[ast.AST] = []
-    for name in _child_fields(type(node)):
+    kind: type = type(node)
+    for name in _child_fields(kind):
         value = getattr(node, name, None)
         if type(value) is list:
             found += [one for one in value if isinstance(one, ast.AST)]
