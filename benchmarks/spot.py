@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 from common import print_table, write_results
 from loss_model import periodic_loss_share
-from when_it_pays import HOUR, LAUNCHER_CORES, Figures, default_interval_s, stored
+from when_it_pays import HOUR, Figures, default_interval_s, stored
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.capture.live_parts import live_parts
@@ -51,7 +51,7 @@ def losses(lifetime_h: float, *, costly: bool) -> dict[str, float]:
     dcp_every_s = max(best_interval_s(dcp_save_s, lifetime_s), job.write_s)
     cpu_s = stored("upload_rate")["direct_cpu_s_per_gb"] * job.state_gb / job.cores
     save_s = job.snapshot_s + costly * (job.cpu_s("Snapshot") + cpu_s)
-    fixed = job.step_cost_s / job.step_s + costly * LAUNCHER_CORES / job.cores
+    fixed = job.step_cost_s / job.step_s + costly * job.background_share
     # The snapshots in between are for failed ranks, so they count as a cost only.
     snapshot_s = job.snapshot_s + costly * job.cpu_s("Snapshot")
     fixed += snapshot_s / best_interval_s(snapshot_s, lifetime_s)

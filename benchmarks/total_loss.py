@@ -19,6 +19,7 @@ import argparse
 import contextlib
 import importlib.util
 import itertools
+import json
 import math
 import os
 import random
@@ -61,11 +62,11 @@ TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
 PAIRS = 5  # of launches without saves
-PAIR_SETTLING_S = 8.0
+PAIR_SETTLING_S = 6.0  # a generation's first ten steps are timed
 PAIR_STEPS = 40
-PAIR_STEP_S = (
-    0.53  # no multiple of the launcher's periods, so that its work hits any part of a step
-)
+# This is no multiple of the launcher's periods, so that its work hits any part of a step.  A step
+# that overran its half would delay the other job's, and ftrain would time the steps as slow ones.
+PAIR_STEP_S = 0.53
 COLLECTIVES = 300  # in half of those steps; the others have one
 NODE_CORES = 64  # of the node to which the launcher's CPU time is charged, as if all were busy
 RUN_S, FAILURES = 30 * DAY, 400  # a calculated run's length; for each point, in all runs
@@ -150,11 +151,20 @@ def measure_pair(turn: float) -> Record:
         for arm, launch in launches.items():
             found[arm] = {"cores": {name: cpu_s / seconds for name, cpu_s in used[arm].items()}}
             records = [one for one in launch.records() if one["t_ns"] > began_ns]
+            found[arm]["rank_cores"] = other_threads_cores(launch, began_ns)
             for count in (1, COLLECTIVES):
                 steps = [one for one in records if one["collectives"] == count]
                 means = {key: fmean(one[key] for one in steps) for key in ("wall_s", "cpu_s")}
                 found[arm][str(count)] = means
     return found
+
+
+def other_threads_cores(launch: Launch, began_ns: int) -> float:
+    """The cores that rank 0's Python threads have used since then, besides the training thread."""
+    lines = (launch.run_dir / "steps" / "rank0.jsonl").read_text().splitlines()
+    first, *_, last = (one for one in map(json.loads, lines) if one["t_ns"] > began_ns)
+    used_s = last["other_threads_s"] - first["other_threads_s"]
+    return used_s * 1e9 / (last["t_ns"] - first["t_ns"])
 
 
 def added_s(pairs: Sequence[Record], collectives: int, key: str) -> list[float]:
@@ -170,6 +180,7 @@ def quiet_costs(pairs: Sequence[Record]) -> Record:
     waits for a core, and varies by more than that.
     """
     cores = {arm: median(sum(one[arm]["cores"].values()) for one in pairs) for arm in pairs[0]}
+    rank_cores = {arm: median(pair[arm]["rank_cores"] for pair in pairs) for arm in cores}
     found = {}
     for count in (1, COLLECTIVES):
         cost_s = median(added_s(pairs, count, "cpu_s"))
@@ -178,6 +189,8 @@ def quiet_costs(pairs: Sequence[Record]) -> Record:
             "dcp": {"step_s": plain_s, "launcher_cores": cores["dcp"]},
             "ftrain": {"step_s": plain_s + cost_s, "launcher_cores": cores["ftrain"]},
         }
+        for arm, figures in found[str(count)].items():
+            figures["rank_cores"] = rank_cores[arm]
     return found
 
 
@@ -196,6 +209,7 @@ def report_pairs(pairs: Sequence[Record]) -> None:
         names = sorted({name for one in cores for name in one})
         rows += [(f"cores, {name}", [one.get(name, 0.0) for one in cores]) for name in names]
         rows.append((f"cores, {arm} in all", [sum(one.values()) for one in cores]))
+        rows.append((f"cores, a rank's threads, {arm}", [one[arm]["rank_cores"] for one in pairs]))
     head = ("", "median", *(f"pair {n + 1}" for n in range(len(pairs))))
     print_table("Without saves", head, [(name, median(each), *each) for name, each in rows])
 
@@ -246,6 +260,11 @@ def measure_costs(quiet: Record) -> Record:
     return {"ftrain": ours, "dcp": dcp, "quiet": quiet}
 
 
+def background_cores(quiet: Record) -> float:
+    """What a node's part of the launcher and the other threads of its one rank use."""
+    return quiet["launcher_cores"] / NODES + quiet["rank_cores"]
+
+
 def jobs(costs: Record, collectives: int = 1, node_cores: float = NODE_CORES) -> tuple[Job, Job]:
     """The job under ftrain and with DCP.  Saves and restarts cost the same in both jobs."""
     quiet = costs["quiet"][str(collectives)]
@@ -254,7 +273,7 @@ def jobs(costs: Record, collectives: int = 1, node_cores: float = NODE_CORES) ->
         Job(
             step_s=plain_s,
             bookkeeping_s=max(0.0, quiet[arm]["step_s"] - plain_s),
-            launcher_share=quiet[arm]["launcher_cores"] / (NODES * node_cores),
+            launcher_share=background_cores(quiet[arm]) / node_cores,
             **costs[arm],
         )
         for arm in ("ftrain", "dcp")

@@ -73,14 +73,19 @@ def in_turns(training: Training, steps: Iterable[int], records: TextIO, args: Na
 
     Blocks of steps with one collective and with many alternate.  A record covers all that the rank
     does from the time at which it should wake until it sleeps again.
+
+    The further collectives are in a group of one rank.  They take the same path through the
+    training thread, without the waits for peers, which vary by more than what is to be measured.
     """
+    alone, _ = dist.new_subgroups(1)
     woke_s = 0.0
     woke_cpu_s: Counter[int] = Counter()
     collectives = 0
     for step in steps:
         if collectives:
-            cpu_s = (python_threads_cpu_s() - woke_cpu_s).total()
-            awake = {"wall_s": time.monotonic() - woke_s, "cpu_s": cpu_s}
+            threads_s = python_threads_cpu_s()
+            awake = {"wall_s": time.monotonic() - woke_s, "cpu_s": (threads_s - woke_cpu_s).total()}
+            awake["other_threads_s"] = threads_s.total() - threads_s[0]
             record = {"step": step, "t_ns": time.monotonic_ns(), "collectives": collectives}
             records.write(json.dumps(record | awake) + "\n")
         now_s = time.monotonic()
@@ -89,7 +94,7 @@ def in_turns(training: Training, steps: Iterable[int], records: TextIO, args: Na
         woke_cpu_s = python_threads_cpu_s()
         collectives = args.collectives if step // BLOCK_STEPS % 2 else 1
         for _ in range(collectives - 1):
-            dist.all_reduce(FLAG)
+            dist.all_reduce(FLAG, group=alone)
         training.step(done=False)
 
 

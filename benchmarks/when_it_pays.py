@@ -25,6 +25,7 @@ from ftrain.checkpoint.interval import Interval, best_interval_s
 from ftrain.comms.protocol.messages import MemoryLevel
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.protocol.failure_history import published_mtbf_s
+from ftrain.runtime.extensions.diagnosis.sampling import SAMPLE_EVERY
 from ftrain.snapshot.protocol.memory_plan import Room, SlotRules, StateSize, plan_memory
 
 CONFIG = FtrainConfig()
@@ -51,9 +52,10 @@ def stored(name: str) -> dict[str, Any]:
 
 STAGES = stored("data_path")["stages"]  # for each GB of a node's state
 QUIET = stored("total_loss")["costs"]["quiet"]["300"]  # a job with 300 collectives in a step
-STEP_COST_S = QUIET["ftrain"]["step_s"] - QUIET["dcp"]["step_s"]
 LAUNCHER_CORES = QUIET["ftrain"]["launcher_cores"] / 2  # on each of that job's two nodes
+RANK_CORES = QUIET["ftrain"]["rank_cores"]  # for the heartbeat and ftrain's other threads in a rank
 RECORDING_S = 300 * 87e-6  # for its collectives; "Diagnosis" in docs/reference/benchmarks.md
+STEP_COST_S = QUIET["ftrain"]["step_s"] - QUIET["dcp"]["step_s"] + RECORDING_S / SAMPLE_EVERY
 
 
 def by_size(figures: Sequence[float], gpus: int) -> float:
@@ -167,6 +169,11 @@ class Figures:
         return self.mtbf_h * HOUR
 
     @property
+    def background_share(self) -> float:
+        """The share of a node's cores that ftrain's processes and threads use in any case."""
+        return (LAUNCHER_CORES + min(self.gpus, self.gpus_per_node) * RANK_CORES) / self.cores
+
+    @property
     def has_parity(self) -> bool:
         """Whether the other nodes can rebuild a lost node's state."""
         return self.nodes > 1 and self.memory_level() >= MemoryLevel.LEAN
@@ -256,7 +263,7 @@ def ftrain_costs(job: Figures, *, costly: bool) -> Job:
         checkpoint_s=costly * job.cpu_s("Write a checkpoint"),
         # A lean node takes no snapshot during a round, not even for a checkpoint.
         checkpoint_every_s=max(checkpoint_every_s, job.step_s, lean * round_s),
-        launcher_share=costly * LAUNCHER_CORES / job.cores,
+        launcher_share=costly * job.background_share,
         parity_lag_s=round_s,
         checkpoint_lag_s=job.write_s,
         lean=lean,

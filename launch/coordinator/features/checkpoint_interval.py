@@ -22,6 +22,8 @@ _INCIDENTS_MIN = 3
 _SECONDS_MIN = 1.0
 # Advice is given only if the present interval loses this much more than the best one.
 _GAIN_MIN = 1.1
+# The default interval must also lose at least this share of the time.
+_LOSS_MIN = 0.001
 
 
 def interval_of(config: CheckpointConfig, launch: LaunchSummary) -> Interval:
@@ -191,8 +193,8 @@ def advise(config: CheckpointConfig, history: History, every_s: float = 0.0) -> 
     best, now = (lost_share(s, history.cost_s, mtbf_s) for s in (best_s, now_s))
     if now < best * _GAIN_MIN or best_s < _SECONDS_MIN:
         return ""
-    # The default interval grows by itself, as far as that is safe.
-    if best_s > now_s and follows_writes(config):
+    # The default interval grows by itself as far as that is safe.
+    if follows_writes(config) and (best_s > now_s or now < _LOSS_MIN):
         return ""
     return (
         f"a checkpoint costs {history.cost_s:.2g} s and something breaks every {mtbf_s:.0f} s "

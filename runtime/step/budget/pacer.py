@@ -10,6 +10,9 @@ from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.lag import ParityLag
 from ftrain.snapshot.protocol.schedule import NEVER, Schedule, Timetable, crossed, serves_checkpoint
 
+# With a fixed interval of up to this many steps, a checkpoint waits for the next regular snapshot.
+_AWAITED_STEPS_MAX = 16
+
 
 class Pacer:
     """Follows the job's schedule.  Without one, the configured or default intervals apply."""
@@ -91,14 +94,16 @@ class Pacer:
     def _is_due(self, step: int, copied_step_s: float) -> bool:
         previous = self._before(step)
         self.schedule = schedule = self.timetable.at(step)
+        waiting = self.client.schedule_status.checkpoint_step
         if schedule is not None and schedule.every > 1:
             self.every = schedule.every
-            waiting = self.client.schedule_status.checkpoint_step
             regular = self.timetable.is_due(previous, step) and not self._collides(schedule, step)
             due = regular or serves_checkpoint(waiting, previous, step)
         else:
             self.every = self._fixed_interval(copied_step_s)
             due = crossed(self.every, previous, step)
+            if self._config.fixed_steps > _AWAITED_STEPS_MAX:
+                due = due or serves_checkpoint(waiting, previous, step)
         durable = self._checkpoints.every_steps if self._checkpoints.enabled else 0
         return due or crossed(durable, previous, step)
 

@@ -176,9 +176,10 @@ def test_a_new_coordinator_continues_the_interval_and_can_shorten_it(tmp_path):
     assert run.job.state.observed.current.interval == Interval(300, 60, Reason.FAILURE_RATE)
 
 
-def test_no_longer_interval_is_recommended_in_place_of_the_default():
+def test_no_interval_is_recommended_that_is_longer_than_the_default_or_gains_nothing():
     history = History(cost_s=5.0)
     assert advise(CheckpointConfig(mtbf_s=RARE), history) == ""
+    assert advise(CheckpointConfig(mtbf_s=7 * 24 * HOUR), History(cost_s=0.016)) == ""
     assert "would lose" in advise(CheckpointConfig(mtbf_s=RARE, durable_every_s=300.0), history)
 
 
@@ -235,7 +236,7 @@ def lean_steps(tmp_path, snapshot_steps, every_s, level=MemoryLevel.LEAN, steps=
     return snapshots, checkpoints
 
 
-@pytest.mark.parametrize("snapshot_steps", [14, 37, 60, 83, 100, 117, 160, 450])
+@pytest.mark.parametrize("snapshot_steps", [2, 4, 7, 14, 37, 60, 83, 100, 101, 117, 160, 450])
 def test_a_lean_checkpoint_forces_no_further_parity_round_and_risks_no_more(
     tmp_path, snapshot_steps
 ):
@@ -245,7 +246,8 @@ def test_a_lean_checkpoint_forces_no_further_parity_round_and_risks_no_more(
     gaps = [later - earlier for earlier, later in pairwise(checkpoints)]
     # A checkpoint with a snapshot of its own is ordered two steps ahead.
     assert 50 < min(gaps) <= max(gaps) <= 100 + 2
-    assert max(later - earlier for earlier, later in pairwise(snapshots)) <= 1.5 * snapshot_steps
+    gaps = [later - earlier for earlier, later in pairwise(snapshots)]
+    assert min(snapshot_steps, 100) / 2 <= min(gaps) <= max(gaps) <= 1.5 * snapshot_steps
 
 
 def test_with_all_slots_a_checkpoint_gets_a_snapshot_of_its_own(tmp_path):

@@ -38,6 +38,16 @@ def test_snapshots_fall_on_the_same_updates_wherever_a_rank_resumes(start, setti
     assert taken == [step for step in (13, 21, 33, 41) if step > start]
 
 
+@pytest.mark.parametrize(("every", "taken"), [(16, [32]), (500, [21, 25, 37])])
+def test_a_checkpoint_does_not_wait_for_the_end_of_a_long_fixed_interval(every, taken):
+    """Until a snapshot commits, the ranks try again after 4 and 16 steps."""
+    pacer = pacer_with(every)
+    pacer.start_at(17)
+    pacer.client.schedule_status = ScheduleStatus(checkpoint_step=21)
+    steps = range(18, 40)
+    assert [n for n in steps if pacer.at_boundary(n, last=False, copied_step_s=0.0)] == taken
+
+
 @pytest.mark.parametrize(("every", "interval"), [(1, 32), (3, 48), (100, 100)])
 def test_a_replica_group_stretches_only_an_interval_of_less_than_a_second(every, interval):
     pacer, steps = pacer_with(every), range(1, 400)

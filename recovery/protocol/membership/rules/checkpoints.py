@@ -150,7 +150,28 @@ class Checkpoints:
         busy = step_down.slots_are_busy(hard, nodes.member_reports(), nodes.committed.newest)
         if (busy or self._has_recent_snapshot(age_s_max)) and self.save_newest(phase):
             return False
+        if (upcoming := self._upcoming_snapshot()) and self._can_begin(phase, kept=True):
+            self.commit.begin(upcoming, requested=True)
+            self.aim_at(upcoming, self.commit.margin)
+            return True
         return self.request(phase, kept=True)
+
+    def _lean_interval(self) -> int:
+        """The steps between a lean job's regular snapshots; 0 for any other job."""
+        if self._journal.hard.memory > MemoryLevel.LEAN:
+            return 0
+        reports = self._nodes.member_reports()
+        return max((report.protection.snapshot_steps for report in reports), default=0)
+
+    def _upcoming_snapshot(self) -> VersionId | None:
+        """A lean job's next regular snapshot, if the ranks take it before they hear of an order."""
+        newest = self._nodes.committed.newest
+        every = self._lean_interval()
+        if newest is None or newest.epoch != self._journal.hard.epoch or not every:
+            return None
+        step = newest.step + every
+        is_near = abs(step - self._nodes.reached_step) <= self.commit.margin
+        return VersionId(newest.epoch, step) if is_near else None
 
     def _has_recent_snapshot(self, age_s_max: float) -> bool:
         """Whether a lean job is in the first half of a snapshot interval.
@@ -159,10 +180,8 @@ class Checkpoints:
         because the ranks leave out the regular snapshot that follows it.
         """
         newest = self._nodes.committed.newest
-        if self._journal.hard.memory > MemoryLevel.LEAN or newest is None:
+        if newest is None or not (every := self._lean_interval()):
             return False
-        reports = self._nodes.member_reports()
-        every = max((report.protection.snapshot_steps for report in reports), default=0)
         age_steps = self._nodes.reached_step - newest.step
         return 2 * age_steps < every and self.age_s(newest) < age_s_max
 
