@@ -61,25 +61,27 @@ def test_the_page_has_the_printed_results_and_inputs(printed):
     assert results(PAGE) == results(output)
     inputs = {row[0]: row[1:6] for row in rows(output)}
     on_page = [row for row in rows(PAGE) if "`--" in row[0]]
-    assert len(on_page) == 17
+    assert len(on_page) == 18
     for name, *values, _origin in on_page:
         assert values * (5 // len(values)) == inputs[name.split("`")[1]], name
 
 
 @pytest.mark.slow
 def test_the_pages_statements_follow_from_the_model(script, printed):
-    def gain(gpus, *, costly, **given):
+    def gain(gpus, *, costly, run_s=30 * 24 * HOUR, **given):
         job = script.Figures(gpus, **given)
         save_s = job.slow_save_s if costly else job.save_s
-        return script.tuned_share(job, save_s) - script.ftrain_share(job, costly=costly)
+        return script.tuned_share(job, save_s) - script.ftrain_share(
+            job, costly=costly, run_s=run_s
+        )
 
     for costly in (False, True):
-        assert gain(16, costly=costly, mtbf_h=8) > 0
-        assert gain(64, costly=costly, mtbf_h=8) > 0
-        assert -0.0075 < gain(64, costly=costly) < 0
-    assert gain(256, costly=False) < 0
-    assert gain(500, costly=False) == pytest.approx(0, abs=0.001)
-    assert gain(500, costly=True) > 0
+        for run_s in script.RUNS_S.values():
+            assert -0.00125 < gain(8, costly=costly, run_s=run_s) < 0
+            assert gain(64, costly=costly, run_s=run_s) == pytest.approx(0, abs=0.0008)
+            assert gain(256, costly=costly, run_s=run_s) > 0
+        assert gain(100, costly=costly) > 0
+        assert all(gain(gpus, costly=costly, mtbf_h=24) > 0 for gpus in (8, 16, 64))
     assert gain(1024, costly=False, step_s=0.25) < 0
     short_steps = results(printed("--gpus 1024 --step-s 0.25"))[3][2]
     assert f"`--step-s 0.25`, ftrain loses {short_steps} %" in PAGE
