@@ -69,7 +69,10 @@ class PauseClock:
 
     def for_stop(self, members: Sequence[NodeReport], committed: VersionId | None) -> int:
         """The ticks that a stop still waits."""
-        reserve = max(self.reserve_ticks, self.save_ticks if self.extra_ticks else 0)
+        # Extra time goes to the save first, but takes nothing from the step.
+        reserve = max(
+            self.reserve_ticks, min(self.save_ticks, self.reserve_ticks + self.extra_ticks)
+        )
         if not _unsaved_steps(members, committed):  # one step is not worth a late save
             reserve = max(reserve, self.grace_ticks // 2)
         return self.left_ticks - reserve

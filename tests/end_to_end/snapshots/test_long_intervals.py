@@ -120,7 +120,7 @@ def test_the_interval_grows_is_kept_over_a_stop_and_shrinks_after_a_kill(tmp_pat
         before, after, *_ = (event["data"] for event in launch.events("schedule"))
         assert before["mtbf_s"] > DAY > 1000 > after["mtbf_s"]
         assert before["snapshot_steps"] > 2 * after["snapshot_steps"]
-        assert "assuming a failure every 1.0 d" in schedule_texts(launch)
+        assert "assuming a failure every 47.7 d" in schedule_texts(launch)
         require_plain_weights(launch)
     assert json.loads(path.read_text())["failures"]["count"] == 1
 

@@ -57,6 +57,13 @@ def test_a_stop_for_the_time_limit_may_wait_beyond_the_grace_period():
     assert ticks_until_it_gives_up(job) == 1200 + 1
 
 
+def test_an_extension_that_is_too_short_for_the_save_takes_no_time_from_the_step():
+    job = healthy(save_s=60)
+    job.give(StopRequest("time limit"))
+    job.machine.extend_stop(50)
+    assert ticks_until_it_gives_up(job) == 100 + 1
+
+
 @pytest.mark.parametrize(("start_s", "ticks"), [(0, 270), (5, 220), (15, 320)])
 def test_a_drain_also_leaves_time_for_the_spare_if_that_can_be_enough(start_s, ticks):
     job = healthy(save_s=4, phases=Phases(forked_ns=1, stepped_ns=1 + start_s * 10**9))
