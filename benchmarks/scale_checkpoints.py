@@ -39,7 +39,7 @@ from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.state.sharding import GroupView, key_of
+from ftrain.runtime.state.tensors.sharding import GroupView, key_of
 from ftrain.runtime.step.restore.from_files import FileRestoration
 
 LOCAL = 8  # ranks of a node

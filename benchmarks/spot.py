@@ -34,7 +34,7 @@ from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import SPOT_NOTICE_S, SnapshotConfig
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.step.restore.from_files import FileRestoration
 
 LIFETIMES_H = (2, 6, 24)

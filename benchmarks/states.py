@@ -14,7 +14,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.standalone import LocalSlots
 

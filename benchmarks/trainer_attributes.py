@@ -18,7 +18,7 @@ from trl import GRPOConfig, GRPOTrainer
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.runtime.extensions.checks.unsaved.attributes import TrainerAttributes
 from ftrain.runtime.integrations.trl import subclass_of
-from ftrain.runtime.state.nested import Extraction, Root
+from ftrain.runtime.state.models.nested import Extraction, Root
 
 STEPS = 30
 os.environ["CI"] = "1"  # TRL then sends no telemetry

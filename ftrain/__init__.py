@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from ftrain.runtime.extensions.replicas.identity import replica_group
     from ftrain.runtime.integrations.attach import attach
     from ftrain.runtime.session import Session
-    from ftrain.runtime.state.kept import keep
+    from ftrain.runtime.state.user.kept import keep
     from ftrain.runtime.step.monitor.allow_idle import allow_idle
 
 __all__ = [

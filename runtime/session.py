@@ -36,14 +36,14 @@ from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
 from ftrain.runtime.extensions.pipeline.stage import find_stage
 from ftrain.runtime.extensions.replicas.identity import assign_data, group_of
 from ftrain.runtime.extensions.replicas.place import rates_of
+from ftrain.runtime.script.loop import LoopExits
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.data.notices import stream_notice
 from ftrain.runtime.state.data.position import open_data
-from ftrain.runtime.state.fsdp1 import fsdp1_units
-from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.stages import STAGE
+from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units
+from ftrain.runtime.state.tensors.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState, named
 from ftrain.runtime.step.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.step.batch import Batch

@@ -9,9 +9,9 @@ import torch
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.adapters import adapters
 from ftrain.runtime.base.patching import catalog as private
-from ftrain.runtime.state.ddp import modules_of
-from ftrain.runtime.state.fsdp1 import fsdp1_units
-from ftrain.runtime.state.sharding import is_dtensor
+from ftrain.runtime.state.models.ddp import modules_of
+from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units
+from ftrain.runtime.state.tensors.sharding import is_dtensor
 
 
 def features_of(

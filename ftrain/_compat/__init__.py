@@ -22,15 +22,24 @@ from typing import Any
 from ftrain._compat.paths import MOVED, PREFIXES, RENAMED
 
 _IMPORT_ROOT = os.path.dirname(os.path.dirname(__file__))
+_MOVES_MAX = 3  # how often one module may have moved
 
 
 def current_name(released: str) -> str:
     """The present name of a module or package that has moved as a whole; otherwise ""."""
-    prefix = rest = released.removeprefix("ftrain.")
+    name = released
+    for _ in range(_MOVES_MAX):
+        name = _moved_once(name)
+        if not name or _exists(name, ".py") or _exists(name, "/__init__.py"):
+            return name
+    return ""
+
+
+def _moved_once(module: str) -> str:
+    prefix = rest = module.removeprefix("ftrain.")
     while prefix and prefix not in PREFIXES:
         prefix = prefix.rpartition(".")[0]
-    new = f"ftrain.{PREFIXES[prefix]}{rest[len(prefix) :]}" if prefix else ""
-    return new if new and (_exists(new, ".py") or _exists(new, "/__init__.py")) else ""
+    return f"ftrain.{PREFIXES[prefix]}{rest[len(prefix) :]}" if prefix else ""
 
 
 def _exists(module: str, suffix: str) -> bool:

@@ -61,14 +61,32 @@ _NEW_PARENTS = {
     ("runtime", "runtime.step.monitor"): "heartbeat records step_clock step_counter",
     ("runtime", "runtime.step.observers"): "uneven",
     ("runtime.data", "runtime.step"): "accumulation epochs",
+    ("runtime.extensions.checks.unsaved", "runtime.script.flow"): (
+        "analysis influence liveness program"
+    ),
     ("runtime.integrations", "runtime.base.patching"): "imports",
     ("runtime.monitor", "runtime.step.observers"): "progress uneven updates",
     ("runtime.restore", "runtime.state.loading"): "barrier placement progress readback",
+    ("runtime.state", "runtime.script"): "exit_conditions temporaries",
+    ("runtime.state", "runtime.state.loading"): "loss_watch owner resume_notes",
+    ("runtime.state", "runtime.state.models"): (
+        "comm_hooks compiled_shapes ddp description modules nested places trainable"
+    ),
+    ("runtime.state", "runtime.state.optimizers"): (
+        "fused_adam loss_scale optimizer_state overrides replication step_hooks"
+    ),
+    ("runtime.state", "runtime.state.schedules"): "hyperparameters",
+    ("runtime.state", "runtime.state.tensors"): "fp8 fsdp1 sharding tensor_parts",
+    ("runtime.state", "runtime.state.user"): (
+        "held_values kept kept_instances kept_objects loop_variables user_state"
+    ),
     ("runtime.state", "runtime.step.observers"): "replica_comparison resizing",
+    ("runtime.state.values", "runtime.script"): "objects",
     ("snapshot", "snapshot.parity"): "bundle protector rebuilder scrubber stripes",
 }
 
-# Released prefix of an import path -> its replacement.  The longest match applies.
+# Released prefix of an import path -> its replacement.  The longest match applies,
+# and again to its result if that has moved too.
 PREFIXES = {
     f"{old}.{name}": f"{new}.{name}"
     for (old, new), names in _NEW_PARENTS.items()
@@ -99,7 +117,9 @@ PREFIXES = {
     "runtime.restore.imported": "runtime.state.imported",
     "runtime.rollback": "runtime.step.rollback.parking",
     "runtime.state.kept_by_name": "runtime.extensions.checks.kept_by_name",
+    "runtime.state.loop_exits": "runtime.script.loop",
     "runtime.state.unregistered": "runtime.step.unregistered",
+    "runtime.step.observers.resizing": "runtime.extensions.resize.per_rank_state",
     "runtime.unsaved": "runtime.extensions.checks.unsaved",
 }
 
@@ -212,18 +232,19 @@ MOVED: dict[str, tuple[str, ...]] = {
     ),
     "runtime.file_restore": ("runtime.step.restore.from_files",),
     "runtime.framework_packages": (),
-    "runtime.group": ("runtime.state.sharding", "runtime.base.process_group"),
+    "runtime.group": ("runtime.state.tensors.sharding", "runtime.base.process_group"),
     "runtime.integrations.patching": ("runtime.base.patching.patches",),
     "runtime.integrations.pauses": ("runtime.base.attempts",),
     "runtime.keeper": ("runtime.step.backends.snapshots",),
     "runtime.late_records": ("runtime.step.monitor.late_records",),
-    "runtime.moments": ("runtime.state.optimizer_state",),
+    "runtime.moments": ("runtime.state.optimizers.optimizer_state",),
     "runtime.placing": ("runtime.state.loading.placement",),
     "runtime.remote_images": ("runtime.step.restore.remote_copies",),
     "runtime.scaler": ("runtime.step.optimizer_hooks",),
     "runtime.state": ("runtime.state.training_state",),
     "runtime.state.data": ("runtime.state.data.position",),
-    "runtime.state.summaries": ("runtime.state.values.objects", "runtime.state.values.walker"),
+    "runtime.state.schedules": ("runtime.state.schedules.curves",),
+    "runtime.state.summaries": ("runtime.script.objects", "runtime.state.values.walker"),
     "runtime.step.lifecycle": ("runtime.step.generation", "runtime.step.optimizer_hooks"),
     "runtime.step.restore": ("runtime.step.restore.restorer",),
     "runtime.torch_interfaces": ("runtime.base.patching.catalog",),

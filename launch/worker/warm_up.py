@@ -26,7 +26,7 @@ def warm_up(
     if not is_loaded():
         link.restart("torch can't be imported")
     from ftrain.runtime.extensions.fast_restart.warm_up.spare import WarmSpare
-    from ftrain.runtime.state.compiled_shapes import SHAPES  # imports torch
+    from ftrain.runtime.state.models.compiled_shapes import SHAPES  # imports torch
 
     spare = WarmSpare(context, link)
 

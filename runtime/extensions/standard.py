@@ -20,6 +20,7 @@ import ftrain.runtime.extensions.pipeline.observer
 import ftrain.runtime.extensions.replicas.choice
 import ftrain.runtime.extensions.resize.check
 import ftrain.runtime.extensions.resize.draws
+import ftrain.runtime.extensions.resize.per_rank_state
 import ftrain.runtime.extensions.resize.schedule_end
 import ftrain.runtime.extensions.trackers.observer
 import ftrain.runtime.step.observers.budget
@@ -27,7 +28,6 @@ import ftrain.runtime.step.observers.faults
 import ftrain.runtime.step.observers.long_work
 import ftrain.runtime.step.observers.progress
 import ftrain.runtime.step.observers.replica_comparison
-import ftrain.runtime.step.observers.resizing
 import ftrain.runtime.step.observers.uneven
 import ftrain.runtime.step.observers.updates
 from ftrain.runtime.step.observers.base import standard_observers

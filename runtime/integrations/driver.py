@@ -40,6 +40,7 @@ from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
 from ftrain.runtime.integrations.trainer_work import NextStep
+from ftrain.runtime.script.objects import packages_of
 from ftrain.runtime.session import (
     Session,
     checkpoint_directory,
@@ -50,9 +51,8 @@ from ftrain.runtime.session import (
 from ftrain.runtime.state.data.dataset_summary import summarize
 from ftrain.runtime.state.data.dataset_watch import difference
 from ftrain.runtime.state.data.wrapped import WrappedPosition
+from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import random_state
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
-from ftrain.runtime.state.values.objects import packages_of
 from ftrain.runtime.step.accumulation import accumulation_of
 from ftrain.runtime.step.epochs import Rewind
 from ftrain.runtime.step.lifecycle import StepLifecycle

@@ -21,7 +21,7 @@ from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.extensions.replicas.diloco.fragments import WholeShard
 from ftrain.runtime.state.data.position import follows_its_sampler
 from ftrain.runtime.state.data.sampling import ResumableSampler
-from ftrain.runtime.state.tensor_parts import parts_of
+from ftrain.runtime.state.tensors.tensor_parts import parts_of
 from ftrain.runtime.step.lifecycle import StepLifecycle
 
 _OWN_DATA = "give each group data of its own, by ftrain.replica_group(), and pass shard_data=False"

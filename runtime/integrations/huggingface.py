@@ -35,7 +35,7 @@ from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.own_loops import OwnLoopWatch
 from ftrain.runtime.integrations.trl import subclass_of
 from ftrain.runtime.state.data.wrapped import WrappedPosition
-from ftrain.runtime.state.modules import has_extra_state
+from ftrain.runtime.state.models.modules import has_extra_state
 
 _Call = Callable[..., Any]
 _EPOCH_ARGUMENTS = (

@@ -11,7 +11,7 @@ import torch
 
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.groups import TrainerGroup, refusal
-from ftrain.runtime.state.fsdp1 import fsdp1_units
+from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units
 
 _Call = Callable[..., Any]
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
 from ftrain.runtime.integrations.lightning_checkpoints import CheckpointCallbacks
 from ftrain.runtime.integrations.lightning_metrics import LoggedMetrics
-from ftrain.runtime.state.fsdp1 import local_state_dict
+from ftrain.runtime.state.tensors.fsdp1 import local_state_dict
 
 
 class FitProgress:

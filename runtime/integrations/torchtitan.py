@@ -17,7 +17,7 @@ from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.session import driven
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.step.lifecycle import StepLifecycle
 from ftrain.runtime.step.status import Stage
 

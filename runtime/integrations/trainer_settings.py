@@ -13,15 +13,15 @@ import torch
 
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
-from ftrain.runtime.extensions.checks.unsaved.program import words
 from ftrain.runtime.extensions.experiment.description import Description, Settings
 from ftrain.runtime.extensions.experiment.differences import CALLBACK
-from ftrain.runtime.extensions.experiment.harmless import COMPARED_APART
 from ftrain.runtime.extensions.experiment.place import output_of
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.integrations.lightning_state import callbacks_of
+from ftrain.runtime.script.flow.program import words
+from ftrain.runtime.script.guesses import COMPARED_APART
+from ftrain.runtime.script.objects import is_scripts
 from ftrain.runtime.state.data.dataset_summary import summarize_datasets
-from ftrain.runtime.state.values.objects import is_scripts
 
 # Words in the names of callbacks that only log or save.
 _REPORTING = {"log", "logger", "logging", "print", "printer", "progress", "summary", "reporter"}

@@ -13,8 +13,8 @@ import torch
 
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import StateError
-from ftrain.runtime.state.modules import buffers_of, plain_name
-from ftrain.runtime.state.sharding import ModelPart, key_of, local_part
+from ftrain.runtime.state.models.modules import buffers_of, plain_name
+from ftrain.runtime.state.tensors.sharding import ModelPart, key_of, local_part
 from ftrain.runtime.state.training_state import TrainingState
 
 IMPORTED = "imported"  # the key of the small state that tells such a version

@@ -16,17 +16,17 @@ from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import StateError
 from ftrain.runtime.base import rank_process
-from ftrain.runtime.state.comm_hooks import HookStates
-from ftrain.runtime.state.compiled_shapes import SHAPES
 from ftrain.runtime.state.data.dataset_watch import DatasetWatch
 from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.wrapped import known_batches
-from ftrain.runtime.state.ddp import Layouts
 from ftrain.runtime.state.imported import IMPORTED, telling
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.loading.loss_watch import LossWatch
+from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.long_work import LongWork
-from ftrain.runtime.state.loss_watch import LossWatch
-from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
+from ftrain.runtime.state.models.comm_hooks import HookStates
+from ftrain.runtime.state.models.compiled_shapes import SHAPES
+from ftrain.runtime.state.models.ddp import Layouts
+from ftrain.runtime.state.optimizers.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import (
     derived_random_state,
     mix,
@@ -35,10 +35,10 @@ from ftrain.runtime.state.random_state import (
     set_random_state,
 )
 from ftrain.runtime.state.resize import history
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.seeding import regrouping
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.state.user_state import ValueCheck
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.user_state import ValueCheck
 
 _PACKED_BYTES_MAX = 256 * 1024  # a larger small state is packed only when it is saved
 

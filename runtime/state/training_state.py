@@ -24,12 +24,10 @@ from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakene
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.data.position import Stateful
-from ftrain.runtime.state.description import describe
-from ftrain.runtime.state.fsdp1 import fsdp1_units, is_flattened
-from ftrain.runtime.state.fused_adam import is_fused_adam, scaled_sharding
-from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
-from ftrain.runtime.state.modules import Modules, current_name, plain_name, same, values_in
-from ftrain.runtime.state.nested import (
+from ftrain.runtime.state.loading.owner import Owner
+from ftrain.runtime.state.models.description import describe
+from ftrain.runtime.state.models.modules import Modules, current_name, plain_name, same, values_in
+from ftrain.runtime.state.models.nested import (
     INLINE_BYTES_MAX,
     Extraction,
     Insertion,
@@ -37,19 +35,22 @@ from ftrain.runtime.state.nested import (
     is_changed,
     references_in,
 )
-from ftrain.runtime.state.optimizer_state import is_zero, kept_by, moments_ahead
-from ftrain.runtime.state.overrides import (
+from ftrain.runtime.state.models.places import Places
+from ftrain.runtime.state.models.trainable import Trainable
+from ftrain.runtime.state.optimizers.fused_adam import is_fused_adam, scaled_sharding
+from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by, moments_ahead
+from ftrain.runtime.state.optimizers.overrides import (
     inner_optimizers,
     load_optimizer,
     optimizer_entries,
     optimizer_overrides,
     steps_prevented,
 )
-from ftrain.runtime.state.owner import Owner
-from ftrain.runtime.state.places import Places
-from ftrain.runtime.state.replication import Unequal, own_holding, per_rank_optimizers
+from ftrain.runtime.state.optimizers.replication import Unequal, own_holding, per_rank_optimizers
+from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup, batch_group_of
-from ftrain.runtime.state.sharding import (
+from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units, is_flattened
+from ftrain.runtime.state.tensors.sharding import (
     DECLARATION,
     Holding,
     holdings,
@@ -58,8 +59,12 @@ from ftrain.runtime.state.sharding import (
     local_part,
     moment_holding,
 )
-from ftrain.runtime.state.tensor_parts import is_wrapper, require_readable, shard_of, state_tensors
-from ftrain.runtime.state.trainable import Trainable
+from ftrain.runtime.state.tensors.tensor_parts import (
+    is_wrapper,
+    require_readable,
+    shard_of,
+    state_tensors,
+)
 
 _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
 _STATE_WITNESSES = 12  # from each end of the optimizer state

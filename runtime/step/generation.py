@@ -18,10 +18,10 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.base.process_group import group_store
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
+from ftrain.runtime.state.loading.loss_watch import LossWatch
+from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.loading.progress import RestoreProgress
-from ftrain.runtime.state.loss_watch import LossWatch
-from ftrain.runtime.state.owner import NOT_ADMITTED
-from ftrain.runtime.state.resume_notes import NOTES
+from ftrain.runtime.state.loading.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend, open_backend
 from ftrain.runtime.step.backends.standalone import StandaloneBackend, Writing

@@ -31,8 +31,8 @@ from ftrain.runtime.base.patching.switches import failed
 from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.state.data.skips import Skips
 from ftrain.runtime.state.imported import IMPORTED
-from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import Boundary, RunState
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.step.bad_state import BadStateGuard
 from ftrain.runtime.step.batch import Batch, BatchPolicy
 from ftrain.runtime.step.budget.bookkeeping import BookkeepingTimer

@@ -27,8 +27,8 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.rank_process import launcher
-from ftrain.runtime.state.exit_conditions import exit_ahead, exit_taken, indices, targets
-from ftrain.runtime.state.loop_exits import LoopExits, is_exiting
+from ftrain.runtime.script.exit_conditions import exit_ahead, exit_taken, indices, targets
+from ftrain.runtime.script.loop import LoopExits, is_exiting
 from ftrain.runtime.state.run_state import Boundary
 from ftrain.runtime.state.values.samples import Sample
 from ftrain.runtime.step.backends.standalone import StandaloneBackend

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.stop_signals import STOPS
-from ftrain.runtime.state.exit_conditions import still_holds
-from ftrain.runtime.state.loop_exits import LoopExits
+from ftrain.runtime.script.exit_conditions import still_holds
+from ftrain.runtime.script.loop import LoopExits
 from ftrain.runtime.step.lifecycle import StepLifecycle
 
 

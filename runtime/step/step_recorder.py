@@ -7,7 +7,7 @@ from typing import Any
 
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.state.loss_watch import has_bad_values
+from ftrain.runtime.state.loading.loss_watch import has_bad_values
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.monitor.records import StepRecords, number_if_at_hand
 from ftrain.runtime.step.monitor.step_clock import StepClock

@@ -18,8 +18,8 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from ftrain.runtime.state.optimizer_state import HARMLESS_HOOKS, STAGES_ADVICE
-from ftrain.runtime.state.overrides import inner_optimizers
+from ftrain.runtime.state.optimizers.optimizer_state import HARMLESS_HOOKS, STAGES_ADVICE
+from ftrain.runtime.state.optimizers.overrides import inner_optimizers
 from ftrain.runtime.step.observers.views import StepControl
 
 _ACCUMULATION_MAX = 128  # batches; gradients that wait for longer are of an unused optimizer

@@ -92,7 +92,7 @@ for old, new in {
     "data.libraries.base": "state.data.libraries.base",
     "deepspeed.tags": "integrations.deepspeed.tags",
     "restore.progress": "state.loading.progress",
-    "state.resizing": "step.observers.resizing",
+    "state.resizing": "extensions.resize.per_rank_state",
 }.items():
     module = pkgutil.resolve_name(f"ftrain.runtime:{old}")
     assert module is importlib.import_module(f"ftrain.runtime.{old}"), old

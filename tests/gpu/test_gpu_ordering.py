@@ -29,7 +29,7 @@ NOT_CAPTURE = (
     "runtime/extensions/replicas/diloco/strategy.py",  # times its steps; copies have own waits
     "runtime/step/rollback/parking.py",  # for its collectives; the restore has its own wait
     "runtime/step/observers/replica_comparison.py",
-    "runtime/step/observers/resizing.py",
+    "runtime/extensions/resize/per_rank_state.py",
     "runtime/state/values/",
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}

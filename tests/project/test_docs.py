@@ -13,7 +13,7 @@ from ftrain.checkpoint.formats.value_types import BUILDERS
 from ftrain.configs.parser.aliases import with_public_keys
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.cli import commands
-from ftrain.runtime.extensions.experiment import harmless
+from ftrain.runtime.script import guesses as harmless
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md"])
 PACKAGES = ("checkpoint", "comms", "configs", "launch", "recovery", "runtime", "snapshot")

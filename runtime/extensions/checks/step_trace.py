@@ -13,11 +13,11 @@ import msgspec
 from ftrain.checkpoint.formats.codec import Deferred
 from ftrain.comms.environment import VerifyPlan, verify_plan
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
-from ftrain.runtime.state.fp8 import is_fp8_layer, is_pickle, scales_of
-from ftrain.runtime.state.hyperparameters import groups_of
-from ftrain.runtime.state.modules import plain_path
+from ftrain.runtime.state.models.modules import plain_path
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.schedules.hyperparameters import groups_of
+from ftrain.runtime.state.tensors.fp8 import is_fp8_layer, is_pickle, scales_of
 from ftrain.runtime.state.values.digests import full_digest as digest
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl

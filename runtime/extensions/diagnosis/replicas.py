@@ -12,7 +12,7 @@ from ftrain.checkpoint.device import StreamEvents
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
 from ftrain.runtime.extensions.diagnosis.recorder import identifier
-from ftrain.runtime.state.sharding import holdings, local_part, ranks_of
+from ftrain.runtime.state.tensors.sharding import holdings, local_part, ranks_of
 from ftrain.runtime.state.values.digests import is_dense, start_digest
 
 

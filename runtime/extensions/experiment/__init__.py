@@ -5,7 +5,7 @@ So the launcher's protocols see one job whose state changes its shape.  Messages
 offset, which the telemetry page and each ``NodeReport`` carry.
 
 Read ``rules.py`` first, then ``choice.py``.  Before a restore writes anything, it asks the
-Session's ``Owner`` (``runtime/state/owner.py``), and rank 0 chooses for all ranks: the planned
+Session's ``Owner`` (``runtime/state/loading/owner.py``), and rank 0 chooses for all ranks: the planned
 state, an earlier run's pinned checkpoint, or none.  A finished trainer that only restores takes no
 snapshot, so the plan's state stays for the next one.  Before a run or trainer replaces another's
 snapshot, ``observer.py`` has the coordinator write that as a checkpoint
@@ -32,13 +32,9 @@ Describing what is trained:
 - ``description.py``: turns live values into a *description*, a short text for each name.
 - ``set_up.py``: describes what the script has set up, and the values that its loop reads.
 - ``script_values.py``: the script's seed, and a Session's output folder.
-- ``source.py``: describes the script's code, without its logging.
-- ``callees.py``: the known loggers and savers, and whether a call resolves to one.
-- ``syntax.py``: a fast walk through syntax trees.
 - ``weights.py``: fingerprints the initial weights, and notices whether the script loaded them.
 - ``place.py``: a trainer's place in the program: the loops around it, and its output folder.
 - ``outputs.py``: what finished trainers have left in their output folders.
-- ``harmless.py``: the only names that are left out, because they can't affect training.
 
 Comparing that with a record:
 
@@ -46,3 +42,7 @@ Comparing that with a record:
 - ``changes.py``: builds an ``Identity``, and sorts its differences from a saved one by their kind.
 - ``differences.py``: compares descriptions, and excuses what follows a limit or the world size.
 """
+
+from ftrain._compat import moved_names
+
+__getattr__ = moved_names(__name__)

@@ -24,12 +24,12 @@ from ftrain.runtime.extensions.experiment.differences import (
     differences,
 )
 from ftrain.runtime.extensions.experiment.facts import Changes, Folder, Limit, Situation
-from ftrain.runtime.extensions.experiment.harmless import is_harmless
 from ftrain.runtime.extensions.experiment.place import folder_change
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.set_up import libraries_of
 from ftrain.runtime.extensions.experiment.weights import Weights
+from ftrain.runtime.script.guesses import is_harmless
 from ftrain.runtime.state.data.dataset_summary import (
     datasets_of,
     describe_sources,

@@ -30,7 +30,7 @@ from ftrain.runtime.extensions.experiment.set_up import (
     lines_of_callers,
 )
 from ftrain.runtime.state.data.content import Content, digest_content
-from ftrain.runtime.state.owner import ReadSaved
+from ftrain.runtime.state.loading.owner import ReadSaved
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.restore.restorer import collector_paused
 

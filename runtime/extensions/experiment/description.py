@@ -26,15 +26,13 @@ from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.environment import variable
 from ftrain.comms.generated import job_ids, without_job_ids, without_times
-from ftrain.runtime.extensions.checks.unsaved.influence import is_near_now
-from ftrain.runtime.extensions.checks.unsaved.program import words
-from ftrain.runtime.extensions.experiment.callees import closure_of, definitions_of, optimizes
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
-from ftrain.runtime.extensions.experiment.harmless import is_harmless
-from ftrain.runtime.extensions.experiment.source import Code, Read, code_of
-from ftrain.runtime.extensions.experiment.syntax import nodes_in
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.flow.callees import closure_of, definitions_of, optimizes
+from ftrain.runtime.script.flow.code_digest import Code, Read, code_of
+from ftrain.runtime.script.flow.influence import is_near_now
+from ftrain.runtime.script.flow.program import words
+from ftrain.runtime.script.guesses import is_harmless
+from ftrain.runtime.script.objects import (
     attributes,
     class_members,
     classes,
@@ -45,6 +43,8 @@ from ftrain.runtime.state.values.objects import (
     module_of,
     packages_of,
 )
+from ftrain.runtime.script.syntax import nodes_in
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.samples import has_memory
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Walker
 

@@ -59,9 +59,9 @@ from ftrain.runtime.extensions.experiment.rules import (
 )
 from ftrain.runtime.extensions.experiment.script_values import add_script_values
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
+from ftrain.runtime.state.loading.owner import Owner, ReadSaved
 from ftrain.runtime.state.loading.progress import RestoreProgress
-from ftrain.runtime.state.owner import Owner, ReadSaved
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
+from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.step.generation import note

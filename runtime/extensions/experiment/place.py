@@ -24,8 +24,7 @@ from ftrain.comms.generated import differs_by_job_id, without_times
 from ftrain.runtime.extensions.experiment.facts import Folder
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity
-from ftrain.runtime.state.loop_variables import local_variables, script_frames
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.objects import (
     attributes,
     defines,
     is_outside_site_packages,
@@ -33,6 +32,7 @@ from ftrain.runtime.state.values.objects import (
     module_of,
     packages_of,
 )
+from ftrain.runtime.state.user.loop_variables import local_variables, script_frames
 
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),

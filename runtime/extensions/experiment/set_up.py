@@ -12,7 +12,6 @@ import torch
 import xxhash
 from torch.optim.lr_scheduler import LRScheduler
 
-from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.extensions.checks.unsaved.values import look_at
 from ftrain.runtime.extensions.experiment.description import Description, Settings, is_a
 from ftrain.runtime.extensions.experiment.differences import (
@@ -26,21 +25,22 @@ from ftrain.runtime.extensions.experiment.differences import (
     Difference,
     differences,
 )
-from ftrain.runtime.extensions.experiment.harmless import ORIGIN
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.extensions.experiment.source import Read, forget_sources, loops_of
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.loop_variables import local_variables, script_frames
-from ftrain.runtime.state.optimizer_state import first_state
-from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.stages import STAGE
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.flow.analysis import ScriptAnalysis
+from ftrain.runtime.script.flow.code_digest import Read, forget_sources, loops_of
+from ftrain.runtime.script.guesses import ORIGIN
+from ftrain.runtime.script.objects import (
     classes,
     globals_of,
     is_loader,
     module_of,
     packages_of,
 )
+from ftrain.runtime.state.optimizers.optimizer_state import first_state
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.stages import STAGE
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.values.walker import is_atom
 
 _UNNAMED = "a value that the loop no longer has"

@@ -18,7 +18,7 @@ from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.facts import Origin, OtherWeights
 from ftrain.runtime.extensions.fast_restart.initial_weights.skipping import holds_initial_values
-from ftrain.runtime.state.owner import ReadSaved
+from ftrain.runtime.state.loading.owner import ReadSaved
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.values.samples import Sample
 

@@ -27,7 +27,7 @@ from ftrain.runtime.extensions.numerics.backward import (
     parameters_behind,
     remove_listener,
 )
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.state.values.digests import full_digest, is_dense
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer

@@ -10,7 +10,7 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
 from ftrain.runtime.base.patching.switches import guarded
-from ftrain.runtime.state.modules import buffers_of
+from ftrain.runtime.state.models.modules import buffers_of
 
 _SEARCH_EVERY = 16  # checks; in a large model, finding the buffers takes longer than a check
 

@@ -32,7 +32,7 @@ from ftrain.runtime.extensions.numerics.backward import (
     parameters_behind,
     remove_listener,
 )
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 

@@ -24,7 +24,7 @@ from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.extensions.numerics.buffers import BufferWatch
 from ftrain.runtime.extensions.numerics.origin import LocalValues, any_not_finite
 from ftrain.runtime.extensions.numerics.suspects import SuspectUpdates
-from ftrain.runtime.state.sharding import key_of
+from ftrain.runtime.state.tensors.sharding import key_of
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView

@@ -17,7 +17,7 @@ from ftrain.runtime.extensions.numerics.backward import (
     parameters_behind,
     remove_listener,
 )
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 
 _VALUES_MAX = 8192  # of one update
 _SAMPLE_ELEMENTS = 1 << 16  # of a gradient on the CPU, in an ordinary step

@@ -20,9 +20,9 @@ from ftrain.runtime.base import rank_process
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import OVERFLOWS
 from ftrain.runtime.base.patching.switches import guarded
-from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
-from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.state.step_hooks import StepHooks
+from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate, grad_scaler_update
+from ftrain.runtime.state.optimizers.step_hooks import StepHooks
+from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 

@@ -29,7 +29,7 @@ from ftrain.runtime.base.patching.catalog import SPIKE_VALUES, SPIKES, check, mi
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.numerics import clipping
 from ftrain.runtime.extensions.numerics.backward import add_listener, has_values, remove_listener
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 
 
 class SuspectUpdates:

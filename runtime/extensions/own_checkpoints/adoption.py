@@ -6,7 +6,7 @@ import operator
 from typing import Any
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.state.optimizer_state import has_trained, steps_taken
+from ftrain.runtime.state.optimizers.optimizer_state import has_trained, steps_taken
 from ftrain.runtime.state.run_state import Start
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 
 
 def gradient_norm(parameters: Iterable[torch.Tensor]) -> float:

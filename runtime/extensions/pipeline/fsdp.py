@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from ftrain.runtime.extensions.pipeline.partition import Partition, within
-from ftrain.runtime.state.sharding import is_dtensor, local_part
+from ftrain.runtime.state.tensors.sharding import is_dtensor, local_part
 
 ADVICE = (
     "pass Pipeline(shard=True), or call fully_shard(..., mesh=pipeline.mesh) on the stage's blocks "

@@ -32,7 +32,7 @@ from ftrain.runtime.extensions.pipeline.route import (
 )
 from ftrain.runtime.extensions.pipeline.shared import SharedParameters, summing_gradients
 from ftrain.runtime.extensions.pipeline.weights import Weights, materialize
-from ftrain.runtime.state.sharding import (
+from ftrain.runtime.state.tensors.sharding import (
     ModelPart,
     dtensor_holding,
     is_dtensor,

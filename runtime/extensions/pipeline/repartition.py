@@ -11,7 +11,7 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.state.modules import plain_name
+from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.stages import STAGE, saved_layout
 from ftrain.runtime.state.training_state import TrainingState
 

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 
 _BUCKET_BYTES = 32 * 1024 * 1024
 

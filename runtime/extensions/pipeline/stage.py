@@ -24,11 +24,11 @@ from ftrain.runtime.extensions.pipeline.averaging import average_into, neighbour
 from ftrain.runtime.extensions.pipeline.module import Pipeline
 from ftrain.runtime.extensions.pipeline.repartition import Tree, repartition
 from ftrain.runtime.extensions.pipeline.skipping import skip
-from ftrain.runtime.state.optimizer_state import is_zero, kept_by
-from ftrain.runtime.state.overrides import inner_optimizers
+from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by
+from ftrain.runtime.state.optimizers.overrides import inner_optimizers
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
-from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part
 from ftrain.runtime.state.stages import STAGE
+from ftrain.runtime.state.tensors.sharding import is_dtensor, key_of, local_part
 from ftrain.runtime.state.training_state import TrainingState
 
 

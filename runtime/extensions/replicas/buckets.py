@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
 
 BUCKET_BYTES = 25 * 1024 * 1024  # as DDP's
 all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # torch 2.13

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.state.sharding import key_of
+from ftrain.runtime.state.tensors.sharding import key_of
 
 _MASTER = "master"
 

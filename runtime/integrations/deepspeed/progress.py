@@ -9,8 +9,8 @@ import torch
 
 from ftrain.runtime.base.patching.catalog import DEEPSPEED_SESSION
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
-from ftrain.runtime.state.step_hooks import StepHooks
+from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate, grad_scaler_update
+from ftrain.runtime.state.optimizers.step_hooks import StepHooks
 
 _COUNTERS = (
     "global_steps",

@@ -37,8 +37,8 @@ from ftrain.runtime.integrations.deepspeed.support import (
     require_engines,
     require_supported,
 )
-from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
-from ftrain.runtime.state.sharding import Holding, key_of
+from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters, groups_of
+from ftrain.runtime.state.tensors.sharding import Holding, key_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState, named
 
 __all__ = ["EngineState", "optimizer_types", "state_type"]

@@ -24,7 +24,7 @@ from ftrain.configs.schema import SnapshotConfig
 from ftrain.runtime.integrations.interop.source import Origin, Reused
 from ftrain.runtime.integrations.interop.target import Progress
 from ftrain.runtime.state.imported import imported_state
-from ftrain.runtime.state.modules import plain_name
+from ftrain.runtime.state.models.modules import plain_name
 
 _RUN_ID = "imported"
 _SHARE = "0"

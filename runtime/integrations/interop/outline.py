@@ -24,9 +24,9 @@ from ftrain.comms.errors import UsageError
 from ftrain.runtime.integrations.interop.parts import Part, Source, assembled, whole_tensors
 from ftrain.runtime.integrations.interop.whole import WholeVersion
 from ftrain.runtime.state.imported import IMPORTED
-from ftrain.runtime.state.modules import current_name
-from ftrain.runtime.state.nested import exported
-from ftrain.runtime.state.sharding import PartPlace, ranks_of
+from ftrain.runtime.state.models.modules import current_name
+from ftrain.runtime.state.models.nested import exported
+from ftrain.runtime.state.tensors.sharding import PartPlace, ranks_of
 from ftrain.runtime.step.restore.released_names import renamed_state
 
 DCP = "dcp"  # the key of the small state of a version that torch's DCP saved (runtime/dcp.py)

@@ -11,7 +11,7 @@ import torch
 from ftrain.checkpoint.boxes import Box
 from ftrain.checkpoint.catalogue import SavedTensor
 from ftrain.comms.errors import UsageError
-from ftrain.runtime.state.sharding import PartPlace
+from ftrain.runtime.state.tensors.sharding import PartPlace
 
 Source = SavedTensor | torch.Tensor
 

@@ -17,9 +17,9 @@ import torch.distributed as dist
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.integrations.megatron import is_a
-from ftrain.runtime.state.modules import buffers_of, plain_name
-from ftrain.runtime.state.sharding import ModelPart, PartPlace, is_dtensor
-from ftrain.runtime.state.tensor_parts import is_wrapper
+from ftrain.runtime.state.models.modules import buffers_of, plain_name
+from ftrain.runtime.state.tensors.sharding import ModelPart, PartPlace, is_dtensor
+from ftrain.runtime.state.tensors.tensor_parts import is_wrapper
 
 OTHER_LAYOUT = (
     "launch with the saved layout, in which only the data-parallel size may change. For another "

@@ -18,9 +18,9 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.integrations.megatron import is_a
 from ftrain.runtime.integrations.megatron.layout import ModelChunks, unsupported
-from ftrain.runtime.state.loss_scale import ScaledUpdate
-from ftrain.runtime.state.sharding import Holding, key_of
-from ftrain.runtime.state.step_hooks import StepHooks
+from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate
+from ftrain.runtime.state.optimizers.step_hooks import StepHooks
+from ftrain.runtime.state.tensors.sharding import Holding, key_of
 
 _MASTER = "master"
 _KNOWN = ("DistributedOptimizer", "Float16OptimizerWithFloat16Params", "FP32Optimizer")

@@ -30,10 +30,10 @@ from ftrain.runtime.integrations.megatron.objects import (
 )
 from ftrain.runtime.integrations.megatron.optimizer import WrappedOptimizer
 from ftrain.runtime.integrations.versions import check_version
-from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
-from ftrain.runtime.state.replication import Unequal
+from ftrain.runtime.state.optimizers.replication import Unequal
+from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
-from ftrain.runtime.state.sharding import Holding, key_of, ranks_of
+from ftrain.runtime.state.tensors.sharding import Holding, key_of, ranks_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState
 
 

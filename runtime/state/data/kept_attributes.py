@@ -15,8 +15,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.held_values import HeldValue
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.user.held_values import HeldValue
+from ftrain.runtime.state.user.kept import KEPT
 
 _CHANGES_MAX = 1000  # an epoch's changes are part of every snapshot
 _CHANGES_BYTES_MAX = 1 << 20

@@ -52,8 +52,8 @@ from ftrain.runtime.state.data.stream_turns import Reader
 from ftrain.runtime.state.data.turns import Turn, Turns
 from ftrain.runtime.state.data.workers import Workers, has_worker_processes, replaced
 from ftrain.runtime.state.data.wrap_around import wrap_around
+from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 
 _UNSEEDED_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 

@@ -6,4 +6,7 @@
 - ``readback.py``: reads the restored tensors back, and compares them with what was written.
 - ``barrier.py``: keeps ranks out of collectives while another rank is still restoring.
 - ``progress.py``: shows the agent and the other ranks how far a restore has come.
+- ``owner.py``: ``Owner``, which a restore asks whose state it is before it writes anything.
+- ``loss_watch.py``: decides whether a non-finite loss after a restore counts against that state.
+- ``resume_notes.py``: differences from the saved run that a restore passes to the restart check.
 """

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import torch
 
-from ftrain.runtime.state.sharding import is_dtensor
+from ftrain.runtime.state.tensors.sharding import is_dtensor
 
 
 class BatchGroup(msgspec.Struct, frozen=True):

@@ -18,7 +18,6 @@ from ftrain.runtime.base.patching.catalog import RESIZE_CHECK
 from ftrain.runtime.base.patching.switches import contained, is_on
 from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.saved_generators import NOW, at_time, saved_digests
-from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import (
     generator_digest,
     is_generator,
@@ -29,6 +28,7 @@ from ftrain.runtime.state.random_state import (
 )
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
 from ftrain.runtime.state.seeding.rules import Decision, Pattern, Rank, decide
+from ftrain.runtime.state.user.kept import KEPT
 
 STATE_KEY = "seeding"
 REGROUPING = "regrouping"  # the key under which a restore adds a Regrouping to the saved state

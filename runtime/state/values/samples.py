@@ -11,7 +11,7 @@ import xxhash
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.checkpoint.formats.codec import is_plain
-from ftrain.runtime.state.tensor_parts import is_wrapper, shard_of
+from ftrain.runtime.state.tensors.tensor_parts import is_wrapper, shard_of
 
 ELEMENTS = 16  # checkpoints hold samples of this size, so it and the choice below must stay
 _PLAIN_CLASSES = (torch.Tensor, torch.nn.Parameter)

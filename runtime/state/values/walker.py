@@ -29,7 +29,13 @@ from torch.nn import Module
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.budget import (
+    ATOMS_PER_UNIT,
+    BYTES_PER_UNIT,
+    TENSOR_UNITS,
+    Allowance,
+)
+from ftrain.runtime.script.objects import (
     CONTAINERS,
     GENERATORS,
     Identity,
@@ -54,12 +60,6 @@ from ftrain.runtime.state.values.watch import (
     item_views,
     view_attributes,
     view_module,
-)
-from ftrain.runtime.state.values.work import (
-    ATOMS_PER_UNIT,
-    BYTES_PER_UNIT,
-    TENSOR_UNITS,
-    Allowance,
 )
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 import torch
 import xxhash
 
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.objects import (
     PARTS_MAX,
     attributes,
     class_members,

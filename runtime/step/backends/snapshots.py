@@ -30,8 +30,8 @@ from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.state.loading.progress import RestoreProgress
-from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.state.stages import stage_of
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.standalone import StandaloneBackend, Writing
 from ftrain.runtime.step.budget.pacer import Pacer

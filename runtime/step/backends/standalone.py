@@ -59,9 +59,9 @@ from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.process_group import Agreement, group_store
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.loading.barrier import Point
+from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.loading.progress import RestoreProgress
-from ftrain.runtime.state.owner import NOT_ADMITTED
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.step.budget.stalls import Stall
 from ftrain.runtime.step.restore.from_files import FileRestoration, shared_downloads
 from ftrain.runtime.step.restore.restorer import file_readers, restore

@@ -14,7 +14,7 @@ import torch
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.files.background import BRIEF_S, FileQueue
 from ftrain.comms.monitoring.events import EventLog
-from ftrain.runtime.state.sharding import is_dtensor, local_part
+from ftrain.runtime.state.tensors.sharding import is_dtensor, local_part
 from ftrain.runtime.step.monitor.late_records import LateRecords, recover_pending
 from ftrain.runtime.step.monitor.record_batches import RecordBatches
 from ftrain.runtime.step.monitor.step_clock import GpuDuration

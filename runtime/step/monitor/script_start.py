@@ -19,8 +19,8 @@ import xxhash
 from torch.optim.optimizer import Optimizer
 
 from ftrain.comms.protocol.messages import ScriptStart
-from ftrain.runtime.state.optimizer_state import has_trained, steps_taken
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.optimizers.optimizer_state import has_trained, steps_taken
+from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.state.values.samples import Sample
 
 WereLoaded = Callable[[Sequence[torch.Tensor]], bool]

@@ -30,7 +30,7 @@ from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.base.patching.catalog import STEP_COUNTER
 from ftrain.runtime.base.patching.switches import contained, guarded
-from ftrain.runtime.state.optimizer_state import first_state, is_nonzero, kept_by
+from ftrain.runtime.state.optimizers.optimizer_state import first_state, is_nonzero, kept_by
 from ftrain.runtime.step.monitor.script_start import WeightHistory, WereLoaded, find_start
 
 _SET_UP_STEPS = 100  # a load within them, as after a warm-up, sets the count

@@ -14,7 +14,10 @@ because the caches are cold, so observers mute the events that they don't need.
 - ``budget.py``: measures updates for the overhead budget.
 - ``long_work.py``: requests a snapshot before a step in which long work is foreseen.
 - ``replica_comparison.py``: checks after a run's first updates that DDP's replicas are equal.
-- ``resizing.py``: warns early if an elastic job's state could not be restored at another size.
 - ``uneven.py``: detects ranks that take different numbers of steps under DDP's ``join()``.
 - ``faults.py``: fires injected faults at their points of a step.
 """
+
+from ftrain._compat import moved_names
+
+__getattr__ = moved_names(__name__)

@@ -20,9 +20,9 @@ import torch.distributed as dist
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.process_group import current_group
-from ftrain.runtime.state.ddp import has_unreduced, supported
-from ftrain.runtime.state.replication import Unequal
-from ftrain.runtime.state.sharding import declared_replicated, key_of
+from ftrain.runtime.state.models.ddp import has_unreduced, supported
+from ftrain.runtime.state.optimizers.replication import Unequal
+from ftrain.runtime.state.tensors.sharding import declared_replicated, key_of
 from ftrain.runtime.state.values.digests import start_digest
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 

@@ -19,7 +19,7 @@ from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError
 from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.loading.progress import RestoreProgress
-from ftrain.runtime.state.sharding import ranks_of
+from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.restorer import Found, Restoration
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.modules import current_name, plain_name, plain_path
+from ftrain.runtime.state.models.modules import current_name, plain_name, plain_path
 
 _OLD = (b"_checkpoint_wrapped_module", b"_forward_module.", b"._orig_mod.", b".module.")
 

@@ -33,15 +33,14 @@ from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.state.data.resize import RESIZE, Resize, may_be_split
-from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.imported import IMPORTED, take_model
 from ftrain.runtime.state.loading.barrier import Point
+from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.loading.placement import Span, Staging, Target, targets_of
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.loading.readback import written_regions
-from ftrain.runtime.state.modules import current_name
-from ftrain.runtime.state.owner import NOT_ADMITTED
-from ftrain.runtime.state.replication import require_same_state
+from ftrain.runtime.state.models.modules import current_name
+from ftrain.runtime.state.optimizers.replication import require_same_state
 from ftrain.runtime.state.seeding.regrouping import (
     REGROUPING,
     Regrouping,
@@ -49,8 +48,9 @@ from ftrain.runtime.state.seeding.regrouping import (
     saved_rank,
     splits_columns,
 )
-from ftrain.runtime.state.sharding import ranks_of
 from ftrain.runtime.state.stages import saved_layout, stage_of
+from ftrain.runtime.state.tensors.fsdp1 import is_flattened
+from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.released_names import released_names, renamed_state
 

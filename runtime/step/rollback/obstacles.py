@@ -8,11 +8,11 @@ from typing import Any, Protocol
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.runtime.state.fsdp1 import fsdp1_units
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.loop_variables import LoopVariables
+from ftrain.runtime.script.objects import module_of
+from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.state.values.objects import module_of
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.loop_variables import LoopVariables
 from ftrain.runtime.state.values.walker import Change
 from ftrain.runtime.step.observers.base import Events
 from ftrain.runtime.step.observers.views import StepControl

@@ -7,7 +7,7 @@ from forked_script import imported, python
 from launching import run_launch
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.runtime.state.loop_exits import LoopExits
+from ftrain.runtime.script.loop import LoopExits
 
 COUNTED = """
 import json, os, signal, sys, time, tracemalloc, torch, ftrain
@@ -156,7 +156,7 @@ def test_the_newest_step_is_saved_and_resumes_exactly(tmp_path, plain, end):
 
 LATE = """
 import functools
-from ftrain.runtime.state.places import Places
+from ftrain.runtime.state.models.places import Places
 class Stream:
     position = 0
     def __iter__(self):

@@ -12,7 +12,7 @@ from launching import run_launch
 from locations import SCRIPTS
 
 from ftrain.launch.cli import main
-from ftrain.runtime.state.replication import Unequal
+from ftrain.runtime.state.optimizers.replication import Unequal
 from ftrain.runtime.step.observers.replica_comparison import compare
 
 JOB = SCRIPTS / "pytorch/unequal_job.py"

@@ -14,7 +14,7 @@ from ftrain.launch.reporting.incidents import ResumeRecord
 from ftrain.recovery.protocol.restart_check import combined
 from ftrain.runtime.extensions.checks.restart.results import UnsavedNote, ValuesResult
 from ftrain.runtime.extensions.checks.unsaved.advice import Remedy
-from ftrain.runtime.state.resume_notes import Note, Severity
+from ftrain.runtime.state.loading.resume_notes import Note, Severity
 
 
 def result(severity, steps, incomplete=""):

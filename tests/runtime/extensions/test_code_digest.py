@@ -12,7 +12,7 @@ import torch
 from ftrain.runtime.extensions.experiment import description
 from ftrain.runtime.extensions.experiment.description import Description
 from ftrain.runtime.extensions.experiment.differences import ARRAY, UNKNOWN
-from ftrain.runtime.extensions.experiment.source import code_of, loops_of
+from ftrain.runtime.script.flow.code_digest import code_of, loops_of
 
 HEAD = """
 import csv, functools, json, logging, os, pathlib, sys, warnings

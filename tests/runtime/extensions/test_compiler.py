@@ -10,7 +10,7 @@ import ftrain
 from ftrain.comms.files.handoff import Handoff
 from ftrain.runtime.extensions.fast_restart.compiler import caches, files
 from ftrain.runtime.extensions.fast_restart.compiler.files import CompiledFiles, install_first_ranks
-from ftrain.runtime.state.compiled_shapes import SHAPES
+from ftrain.runtime.state.models.compiled_shapes import SHAPES
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler's imports
 

@@ -9,9 +9,10 @@ from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run
 
 from ftrain.runtime.extensions.checks.restart import resume
 from ftrain.runtime.extensions.checks.unsaved import values
-from ftrain.runtime.state.values import objects, walker
+from ftrain.runtime.script import objects
+from ftrain.runtime.script.budget import Allowance
+from ftrain.runtime.state.values import walker
 from ftrain.runtime.state.values.walker import Change, Walker
-from ftrain.runtime.state.values.work import Allowance
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from test_unsaved_values import HEAD, defaults, quick_sessions
 from ftrain.runtime.extensions.checks.restart import inventory
 from ftrain.runtime.extensions.checks.restart.inventory import Inventory, label_digest, short_digest
 from ftrain.runtime.extensions.checks.unsaved import reach, values
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Walker
 
 __all__ = ["defaults", "quick_sessions"]

@@ -9,11 +9,11 @@ import pytest
 import torch
 from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run, weights
 
-from ftrain.runtime.state.kept import Kept
+from ftrain.runtime.state.user.kept import Kept
 
 __all__ = ["defaults", "quick_sessions", "run"]
 EPOCHS = """
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.user.kept import KEPT
 def kept():
     meter = Meter()
     ftrain.keep(meter, "total", "count")

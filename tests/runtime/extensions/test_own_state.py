@@ -25,7 +25,7 @@ from ftrain.runtime.integrations.attach import connect, forget_attached
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
 from ftrain.runtime.session import forget_session
 from ftrain.runtime.state.data.dataset_summary import describe_sources
-from ftrain.runtime.state.overrides import module_overrides
+from ftrain.runtime.state.optimizers.overrides import module_overrides
 
 pytestmark = pytest.mark.slow
 

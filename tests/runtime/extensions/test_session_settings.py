@@ -10,7 +10,7 @@ import pytest
 import ftrain
 from ftrain.runtime.extensions.experiment import comparison
 from ftrain.runtime.session import forget_session
-from ftrain.runtime.state.resume_notes import NOTES, Severity
+from ftrain.runtime.state.loading.resume_notes import NOTES, Severity
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from ftrain.runtime.extensions.experiment import callees
-from ftrain.runtime.extensions.experiment.source import code_of, forget_sources
-from ftrain.runtime.extensions.experiment.syntax import nodes_in
+from ftrain.runtime.script.flow import callees
+from ftrain.runtime.script.flow.code_digest import code_of, forget_sources
+from ftrain.runtime.script.syntax import nodes_in
 
 MODEL = """
 import cost_checks, cost_logs

@@ -19,7 +19,7 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.runtime import session as session_module
 from ftrain.runtime.extensions.checks.restart import generators
 from ftrain.runtime.extensions.checks.unsaved import check
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.user.kept import KEPT
 
 HEAD = """
 import collections, copy, dataclasses, itertools, json, logging, math, random, time, types, weakref

@@ -29,7 +29,7 @@ from ftrain.launch.cli import main
 from ftrain.runtime.integrations.interop import dcp_directory, safetensors_files, torch_file
 from ftrain.runtime.integrations.interop.outline import Item, model_items
 from ftrain.runtime.integrations.interop.whole import whole_version
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 
 State = dict[str, torch.Tensor]
 KINDS = ("safetensors", "torch", "dcp")

@@ -17,7 +17,7 @@ from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.runtime.base.stop_signals import StopSignals
 from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
 from ftrain.runtime.integrations import trl
-from ftrain.runtime.state.nested import Extraction, Insertion, Root
+from ftrain.runtime.state.models.nested import Extraction, Insertion, Root
 
 
 class Trainer:

@@ -11,13 +11,13 @@ import torch
 
 from ftrain.runtime.extensions.experiment.changes import changes_of, limit_of
 from ftrain.runtime.extensions.experiment.facts import Facts, Limit, Situation
-from ftrain.runtime.extensions.experiment.harmless import ORIGIN, is_harmless
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.rules import Verdict, decide
 from ftrain.runtime.extensions.experiment.set_up import describe_set_up
 from ftrain.runtime.integrations import trainer_settings
 from ftrain.runtime.integrations.huggingface import HuggingFaceAdapter
+from ftrain.runtime.script.guesses import ORIGIN, is_harmless
 
 pytestmark = pytest.mark.slow  # the imports
 

@@ -13,7 +13,7 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import kept_attributes
 from ftrain.runtime.state.data.position import open_data
 from ftrain.runtime.state.data.wrapped import WrappedPosition
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.user.kept import KEPT
 
 pytestmark = pytest.mark.filterwarnings("ignore:the DataLoader's dataset is an IterableDataset")
 STEPS = 30  # an epoch has 12

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from forked_script import imported, python
 
-from ftrain.runtime.state import ddp
+from ftrain.runtime.state.models import ddp
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +17,7 @@ import json, sys
 import torch, torch.distributed as dist
 import torch.multiprocessing as mp
 from torch.nn.parallel import DistributedDataParallel
-from ftrain.runtime.state import ddp
+from ftrain.runtime.state.models import ddp
 
 
 def run(rank, world, path):

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from ftrain.comms.errors import SuspectError
-from ftrain.runtime.state.loss_watch import LossWatch
+from ftrain.runtime.state.loading.loss_watch import LossWatch
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])

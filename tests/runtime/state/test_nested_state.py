@@ -19,7 +19,8 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.state import modules, replication
+from ftrain.runtime.state.models import modules
+from ftrain.runtime.state.optimizers import replication
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.restorer import Restoration, restore
 

@@ -20,7 +20,7 @@ from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreCheckError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.state.loading.placement import Target
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.step.restore.restorer import Restoration
 
 TOPOLOGY = "ab" * 16

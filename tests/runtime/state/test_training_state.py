@@ -13,8 +13,8 @@ from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreError, SessionError, StateError
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.state.modules import plain_name
-from ftrain.runtime.state.sharding import GroupView, key_of, ranks_of
+from ftrain.runtime.state.models.modules import plain_name
+from ftrain.runtime.state.tensors.sharding import GroupView, key_of, ranks_of
 from ftrain.runtime.state.training_state import TrainingState, _first_difference, _moved
 from ftrain.runtime.step.restore.restorer import Restoration, restore
 

@@ -19,7 +19,7 @@ from ftrain.comms.monitoring.fingerprints import StateSample
 from ftrain.runtime.extensions.checks import step_trace
 from ftrain.runtime.extensions.checks.restart.differences import small_differences
 from ftrain.runtime.session import driven
-from ftrain.runtime.state import overrides
+from ftrain.runtime.state.optimizers import overrides
 from ftrain.runtime.state.training_state import TrainingState
 
 DTYPES = torch.float32, torch.bfloat16, torch.float16
@@ -30,7 +30,7 @@ def _consent(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, te.GUARD, te)
     monkeypatch.setenv(te.CONSENT, "1")
-    monkeypatch.setattr("ftrain.runtime.state.fp8._warned", set())
+    monkeypatch.setattr("ftrain.runtime.state.tensors.fp8._warned", set())
     te.calls.clear()
 
 

@@ -35,7 +35,7 @@ from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, FtrainError
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.step.restore.restorer import Restoration
 
 RUN, TOPOLOGY, RANKS, CHUNK = "run", "ab" * 16, 2, 4096

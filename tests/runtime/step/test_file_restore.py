@@ -27,7 +27,7 @@ from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, IncompleteError, StateError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.dcp import FtrainReader
-from ftrain.runtime.state.sharding import GroupView, key_of
+from ftrain.runtime.state.tensors.sharding import GroupView, key_of
 from ftrain.runtime.step.restore.from_files import FileRestoration
 
 VERSION = VersionId(1, 5)

@@ -10,7 +10,7 @@ import torch
 import ftrain
 from ftrain.comms.errors import SuspectError
 from ftrain.comms.monitoring.events import read_events
-from ftrain.runtime.state.loss_watch import LossWatch
+from ftrain.runtime.state.loading.loss_watch import LossWatch
 from ftrain.runtime.step.monitor import late_records, records
 
 

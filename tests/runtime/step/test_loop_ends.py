@@ -7,9 +7,9 @@ import torch.distributed as dist
 from forked_script import imported, python
 
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.runtime.script.exit_conditions import still_holds
+from ftrain.runtime.script.loop import LoopExits
 from ftrain.runtime.session import environment_with
-from ftrain.runtime.state.exit_conditions import still_holds
-from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.step.backends import standalone
 
 pytestmark = pytest.mark.slow

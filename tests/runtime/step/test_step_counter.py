@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
-from ftrain.runtime.state.optimizer_state import moments_ahead
+from ftrain.runtime.state.optimizers.optimizer_state import moments_ahead
 from ftrain.runtime.step.monitor import step_counter
 from ftrain.runtime.step.monitor.step_counter import StepCounter
 

@@ -16,8 +16,8 @@ import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.runtime import adapters
 from ftrain.runtime.integrations import fabric as adapter
-from ftrain.runtime.state import modules
 from ftrain.runtime.state.data.position import DataPosition
+from ftrain.runtime.state.models import modules
 
 ROWS = torch.arange(28.0).view(14, 2) / 28
 DONE = {}  # steps, by run directory

@@ -19,8 +19,8 @@ from ftrain.runtime.extensions.checks.restart.differences import (
     tensor_difference,
 )
 from ftrain.runtime.extensions.checks.restart.digests import WORD_BYTES, SnapshotSampler
-from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
-from ftrain.runtime.state.resume_notes import BUFFER
+from ftrain.runtime.state.loading.resume_notes import BUFFER
+from ftrain.runtime.state.optimizers.optimizer_state import STAGES_ADVICE
 
 UPDATES_MAX = 9  # that it compares, while it waits for a state whose fingerprint is known
 _SIZE_MIN = 1e-6

@@ -20,8 +20,8 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.monitoring.fingerprints import StateSample
 from ftrain.runtime.extensions.checks.restart.digests import SnapshotSampler
-from ftrain.runtime.state.fp8 import is_pickle
-from ftrain.runtime.state.resume_notes import BUFFER
+from ftrain.runtime.state.loading.resume_notes import BUFFER
+from ftrain.runtime.state.tensors.fp8 import is_pickle
 
 _ONE_TENSOR_FACTOR = 30.0  # a gradient that is all rounding noise differs by about its own size
 _ONE_TENSOR_ELEMENTS_MIN = 4

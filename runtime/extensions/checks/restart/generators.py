@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.device import default_gpu_generators
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.objects import (
     GENERATORS,
     attributes,
     class_name,

@@ -34,13 +34,14 @@ from ftrain.runtime.extensions.checks.unsaved.values import (
     look_at,
     own_classes,
 )
-from ftrain.runtime.state.fp8 import is_fp8_layer
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.kept_objects import can_keep
-from ftrain.runtime.state.modules import plain_name
-from ftrain.runtime.state.resume_notes import BUFFER
+from ftrain.runtime.script.budget import ATOMS_PER_UNIT
+from ftrain.runtime.script.objects import PARTS_MAX, class_name, is_scripts, items, subscript
+from ftrain.runtime.state.loading.resume_notes import BUFFER
+from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.values.objects import PARTS_MAX, class_name, is_scripts, items, subscript
+from ftrain.runtime.state.tensors.fp8 import is_fp8_layer
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.kept_objects import can_keep
 from ftrain.runtime.state.values.walker import (
     MODULE_ATTRIBUTES,
     Budget,
@@ -58,7 +59,6 @@ from ftrain.runtime.state.values.watch import (
     addresses,
     is_watchable,
 )
-from ftrain.runtime.state.values.work import ATOMS_PER_UNIT
 
 VERSION = 2  # of the labels and digests; an inventory of a later version is not compared
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)

@@ -42,7 +42,7 @@ from ftrain.runtime.extensions.checks.restart.live_sample import LiveSampler, Pe
 from ftrain.runtime.extensions.checks.restart.results import ValuesResult
 from ftrain.runtime.extensions.checks.restart.resume import ResumeObserver
 from ftrain.runtime.extensions.fast_restart.in_place.rank import installed
-from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.state.values.digests import step_digest
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.budget.stalls import timed

@@ -9,7 +9,7 @@ from functools import lru_cache
 from types import CodeType, GeneratorType
 from typing import Any
 
-from ftrain.runtime.state.loop_variables import local_variables
+from ftrain.runtime.state.user.loop_variables import local_variables
 from ftrain.runtime.state.values.walker import COUNTED
 
 _COUNTERS = set(map(id, (*COUNTED, itertools.count)))

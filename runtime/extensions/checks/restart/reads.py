@@ -9,7 +9,7 @@ from typing import Any
 
 from ftrain.runtime.base.patching.catalog import RESTART_CHECK
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.state.values.objects import defines
+from ftrain.runtime.script.objects import defines
 
 Attribute = tuple[type, str]
 """A class, and the name of an attribute or a buffer of its objects."""

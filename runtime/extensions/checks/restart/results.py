@@ -17,7 +17,7 @@ from ftrain.runtime.extensions.checks.restart.wording import (
     whole_remedy,
 )
 from ftrain.runtime.extensions.checks.unsaved.advice import Remedy
-from ftrain.runtime.state.resume_notes import BUFFER, Note, Severity
+from ftrain.runtime.state.loading.resume_notes import BUFFER, Note, Severity
 
 _NOTE_CHARACTERS_MAX = 100
 _KINDS = {

@@ -9,10 +9,11 @@ from types import FunctionType
 
 import torch
 
-from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
 from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Look, Owner, is_plain
-from ftrain.runtime.state.kept_objects import (
+from ftrain.runtime.script.flow.analysis import ScriptAnalysis, is_code
+from ftrain.runtime.script.objects import attributes, defines, is_scripts, module_of
+from ftrain.runtime.state.user.kept_objects import (
     can_keep,
     can_store,
     has_state,
@@ -20,7 +21,6 @@ from ftrain.runtime.state.kept_objects import (
     is_set_by_class,
     kept_parts,
 )
-from ftrain.runtime.state.values.objects import attributes, defines, is_scripts, module_of
 
 
 @dataclass(frozen=True, slots=True)

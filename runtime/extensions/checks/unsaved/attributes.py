@@ -30,14 +30,14 @@ from ftrain.runtime.extensions.checks.unsaved.storable import (
     holds_arrays,
     rebuilt,
 )
-from ftrain.runtime.state.held_values import HeldValue
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.nested import Captured
-from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
-from ftrain.runtime.state.sharding import reshard
-from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
-from ftrain.runtime.state.user_state import ValueCheck
-from ftrain.runtime.state.values.objects import is_scripts, module_of
+from ftrain.runtime.script.objects import is_scripts, module_of
+from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
+from ftrain.runtime.state.models.nested import Captured
+from ftrain.runtime.state.tensors.sharding import reshard
+from ftrain.runtime.state.tensors.tensor_parts import parts_of, shard_of, storage_of
+from ftrain.runtime.state.user.held_values import HeldValue
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.user_state import ValueCheck
 from ftrain.runtime.state.values.samples import sample_digest
 
 # Batches change their shapes, which is cheap only in the small state.

@@ -14,15 +14,15 @@ import torch
 
 from ftrain.runtime.base.patching.catalog import UNSAVED_VALUES
 from ftrain.runtime.extensions.checks.unsaved.advice import advice_for, warning
-from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.extensions.checks.unsaved.findings import Findings, Sample, differs
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects, modules_to_read
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX
 from ftrain.runtime.extensions.checks.unsaved.values import Key, Look, is_metric, look_at
 from ftrain.runtime.extensions.replicas.identity import group_of
+from ftrain.runtime.script.flow.analysis import ScriptAnalysis
+from ftrain.runtime.script.objects import attributes, items
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.tensor_parts import storage_of
-from ftrain.runtime.state.values.objects import attributes, items
+from ftrain.runtime.state.tensors.tensor_parts import storage_of
 from ftrain.runtime.state.values.walker import Reading, Walker
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer

@@ -15,11 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.runtime.extensions.checks.unsaved.analysis import STATE_METHODS, ScriptAnalysis
-from ftrain.runtime.extensions.checks.unsaved.bookkeeping import Bookkeeping
-from ftrain.runtime.extensions.checks.unsaved.influence import names_time
 from ftrain.runtime.extensions.checks.unsaved.library_objects import reads_own_writes
-from ftrain.runtime.extensions.checks.unsaved.program import Name, last_name
 from ftrain.runtime.extensions.checks.unsaved.values import (
     HeldObject,
     Key,
@@ -27,14 +23,18 @@ from ftrain.runtime.extensions.checks.unsaved.values import (
     is_plain,
     own_classes,
 )
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.flow.analysis import STATE_METHODS, ScriptAnalysis
+from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
+from ftrain.runtime.script.flow.influence import names_time
+from ftrain.runtime.script.flow.program import Name, last_name
+from ftrain.runtime.script.objects import (
     class_members,
     classes,
     defines,
     is_scripts,
     module_of,
 )
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Change, Holds, Reading
 
 

@@ -17,11 +17,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.runtime.extensions.checks.unsaved.liveness import Liveness
-from ftrain.runtime.extensions.checks.unsaved.program import Program
 from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Key, Look
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.flow.liveness import Liveness
+from ftrain.runtime.script.flow.program import Program
+from ftrain.runtime.script.objects import (
     CONTAINERS,
     GENERATORS,
     PARTS_MAX,
@@ -36,6 +35,7 @@ from ftrain.runtime.state.values.objects import (
     module_of,
     subscript,
 )
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their objects run the training, and ftrain or its adapters save what matters of them.

@@ -19,17 +19,17 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from ftrain.runtime.extensions.checks.unsaved.changes import Tensors
 from ftrain.runtime.extensions.checks.unsaved.storable import is_record
 from ftrain.runtime.extensions.checks.unsaved.values import own_classes
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.modules import plain_name
-from ftrain.runtime.state.nested import is_plain_class
-from ftrain.runtime.state.sharding import is_dtensor, reshard
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.objects import (
     attributes,
     classes,
     defines,
     is_outside_site_packages,
     module_of,
 )
+from ftrain.runtime.state.models.modules import plain_name
+from ftrain.runtime.state.models.nested import is_plain_class
+from ftrain.runtime.state.tensors.sharding import is_dtensor, reshard
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import ATOMS, MODULE_ATTRIBUTES
 
 _DEPTH_MAX = 3

@@ -21,8 +21,7 @@ import torch
 from torch.nn import Module
 
 from ftrain.runtime.extensions.checks.unsaved.values import Key, Look, Owner, own_classes
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.objects import (
     CONTAINERS,
     GENERATORS,
     PARTS_MAX,
@@ -37,6 +36,7 @@ from ftrain.runtime.state.values.objects import (
     packages_of,
     subscript,
 )
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import (
     CODE,
     Globals,

@@ -15,11 +15,8 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.state.fsdp1 import is_gathered_weight
-from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.loop_variables import local_variables, script_frames
-from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.values.objects import (
+from ftrain.runtime.script.budget import Allowance
+from ftrain.runtime.script.objects import (
     PARTS_MAX,
     attributes,
     class_name,
@@ -31,8 +28,11 @@ from ftrain.runtime.state.values.objects import (
     module_of,
     packages_of,
 )
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.tensors.fsdp1 import is_gathered_weight
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
-from ftrain.runtime.state.values.work import Allowance
 
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}

@@ -16,7 +16,7 @@ import xxhash
 
 from ftrain.checkpoint.formats.codec import DEPTH_MAX, decode_tree, encode_tree, is_plain
 from ftrain.comms.errors import CorruptionError, StateError
-from ftrain.runtime.state.nested import mapped
+from ftrain.runtime.state.models.nested import mapped
 
 _TENSOR, _ARRAY = "ftrain.cached.tensor", "ftrain.cached.array"  # keys of the dicts for them
 

@@ -1,7 +1,7 @@
 """Keeps the code that ``torch.compile`` has built over restarts, also on other hosts.
 
 An idle spare's agent fetches the files in advance (``launch/agent/idle_spare.py``).
-``runtime/state/compiled_shapes.py`` saves Dynamo's dynamic sizes, so that a restart asks for the
+``runtime/state/models/compiled_shapes.py`` saves Dynamo's dynamic sizes, so that a restart asks for the
 same graphs.
 
 - ``caches.py``: hooks Inductor's caches in a rank.

@@ -17,7 +17,7 @@ from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park
 from ftrain.runtime.base.process_group import peer_failed
 from ftrain.runtime.extensions.fast_restart.in_place.rank import InPlaceRank, installed
-from ftrain.runtime.state.compiled_shapes import HANDOFF_NAME, SHAPES
+from ftrain.runtime.state.models.compiled_shapes import HANDOFF_NAME, SHAPES
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.rollback.parking import RollbackControl
 

@@ -26,6 +26,8 @@ from ftrain.runtime.extensions.fast_restart.initial_weights.storages import (
     storage_of,
     tensors_in,
 )
+from ftrain.runtime.state.models import nested, places
+from ftrain.runtime.state.tensors import tensor_parts
 
 ELEMENTS_MIN = 2**15  # a smaller fill takes no longer than skipping it
 _CALLS_FREE = 50_000  # that are watched however small the model is
@@ -66,8 +68,8 @@ _POINTERS = _names(
 )
 # ftrain's own modules that only compare storages or addresses.
 _COMPARE = {
-    "untyped_storage": tuple(f"ftrain.runtime.state.{m}" for m in ("tensor_parts", "nested")),
-    "data_ptr": tuple(f"ftrain.runtime.state.{m}" for m in ("tensor_parts", "places")),
+    "untyped_storage": (tensor_parts.__name__, nested.__name__),
+    "data_ptr": (tensor_parts.__name__, places.__name__),
 }
 _ORIGINALS = {name: getattr(torch.Tensor, name) for name in dir(torch.Tensor) if name[0] != "_"}
 _SCALARS = (bool, int, float, str, type(None))

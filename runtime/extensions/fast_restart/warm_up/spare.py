@@ -34,10 +34,10 @@ from ftrain.runtime.extensions.fast_restart.in_place.rank import install
 from ftrain.runtime.extensions.fast_restart.warm_up.files import PrivateFiles, wrap_when_imported
 from ftrain.runtime.extensions.fast_restart.warm_up.libraries import Libraries, live_meshes
 from ftrain.runtime.extensions.fast_restart.warm_up.own_code import OwnCode
-from ftrain.runtime.state.compiled_shapes import HANDOFF_NAME, SHAPES
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.models.compiled_shapes import HANDOFF_NAME, SHAPES
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensors.sharding import local_part
+from ftrain.runtime.state.user.kept import KEPT
 
 _LEAVE_S = 120.0  # for the script's `finally` blocks
 _THREAD_EXIT_S = 5.0

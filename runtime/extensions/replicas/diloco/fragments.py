@@ -15,7 +15,7 @@ from ftrain.runtime.base.process_group import Agreement, collective_device
 from ftrain.runtime.extensions.replicas.buckets import all_gather
 from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import split
 from ftrain.runtime.extensions.replicas.staging import copy_all
-from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part
+from ftrain.runtime.state.tensors.sharding import is_dtensor, key_of, local_part
 
 
 class Shard:

@@ -48,8 +48,8 @@ from ftrain.runtime.extensions.replicas.leader import Leader
 from ftrain.runtime.extensions.replicas.member import parameters_of
 from ftrain.runtime.extensions.replicas.place import terms_of
 from ftrain.runtime.extensions.replicas.reduced import groups_of
-from ftrain.runtime.state.optimizer_state import kept_by
-from ftrain.runtime.state.sharding import key_of, reshard
+from ftrain.runtime.state.optimizers.optimizer_state import kept_by
+from ftrain.runtime.state.tensors.sharding import key_of, reshard
 from ftrain.runtime.step.batch import BatchPolicy
 from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested, StrategyContext
 

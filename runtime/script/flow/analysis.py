@@ -1,0 +1,352 @@
+"""What the script's source says about its loop: what a step reads and sets, and what matters."""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import cached_property, partial
+from itertools import pairwise
+from types import FunctionType, MethodType
+from typing import Any
+
+from ftrain.runtime.extensions.checks.unsaved.values import (
+    HeldObject,
+    Key,
+    Look,
+    Owner,
+    is_plain,
+    own_classes,
+)
+from ftrain.runtime.script.flow.influence import Influence
+from ftrain.runtime.script.flow.liveness import Accesses, Liveness
+from ftrain.runtime.script.flow.program import (
+    Name,
+    Program,
+    Scope,
+    last_name,
+    paired,
+    words,
+)
+from ftrain.runtime.script.objects import (
+    class_members,
+    class_name,
+    classes,
+    is_scripts,
+    items,
+    module_of,
+)
+from ftrain.runtime.state.values.walker import closure_scope, is_atom, parts_of_code
+
+# The hooks of the trainers that have a built-in adapter, in the order of their calls.
+STEP_HOOKS = (
+    "get_batch_samples on_before_batch_transfer transfer_batch_to_device on_after_batch_transfer",
+    "on_step_begin on_train_batch_start on_train_step_start",
+    "training_step _prepare_inputs compute_loss forward",
+    "on_before_zero_grad on_before_backward backward on_after_backward on_substep_end",
+    "on_pre_optimizer_step on_before_optimizer_step configure_gradient_clipping optimizer_step",
+    "on_optimizer_step lr_scheduler_step on_step_end on_train_batch_end on_train_step_end",
+)
+_PERIODIC_HOOKS = (
+    "log on_log",
+    "evaluate on_validation_start on_validation_epoch_start on_eval_start",
+    "prediction_step on_prediction_step validation_step on_validation_batch_end",
+    "on_validation_epoch_end on_validation_end on_evaluate on_eval_end on_save",
+)
+EPOCH_HOOKS = ("on_epoch_begin on_train_epoch_start", "on_epoch_end on_train_epoch_end")
+STATE_METHODS = (
+    "state_dict",
+    "state",
+    "get_extra_state",
+    "on_save_checkpoint",
+    "_save_to_state_dict",
+    "load_state_dict",
+    "set_extra_state",
+    "on_load_checkpoint",
+)
+_RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
+_COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
+_END_STEP: Name = (".", "end_step")
+_ITEMS_MAX = 4096  # among which the holders of an object are searched, in one value
+_SCANNED_MAX = 1 << 19  # items of all values; each value gets at most half of what is left
+
+
+class ScriptAnalysis:
+    """Analyses the loop that ``look`` was taken in; ``modules``: each source module's globals."""
+
+    def __init__(self, look: Look, modules: Mapping[str, Mapping[str, Any]]) -> None:
+        self.look, has_trainer = look, look.has_trainer
+        self.program = program = Program(modules.values())
+        holding = (keys for key, keys in self._holders.items() if is_plain(look.owners[key].value))
+        self.influence = Influence(program, {name for keys in holding for _, name in keys})
+        self._liveness = Liveness(program, look.models)
+        self.scopes = {scope.key: scope for scope in program.scopes}
+        self._loops = [
+            (loop, self.scopes[one.scope])
+            for one in look.loops
+            if one.scope in self.scopes and not has_trainer
+            for loop in _loops_around(one.line, self.scopes[one.scope])
+        ]
+        # A loop over callbacks may call begin_step(), and be only a part of the step.
+        ends = (_END_STEP in self._liveness.of_loop(*one).may_read for one in self._loops)
+        del self._loops[: next((number for number, found in enumerate(ends) if found), 0)]
+        self.levels = self._trainer_levels() if has_trainer else self._loop_levels()
+        """What one step does, then one iteration of each loop around it."""
+        self.derived = self._find_derived()
+        """What the set-up computes from the restored step or state."""
+
+    @property
+    def loops(self) -> list[ast.For | ast.While]:
+        """The script's loops around the step, innermost first; none under a trainer."""
+        return [loop for loop, _ in self._loops]
+
+    # ---- live values
+
+    def name(self, key: Key) -> Name | None:
+        """What the source calls it; None if there is no source."""
+        (home, name), program = key, self.program
+        if (owner := self.look.owners.get(home)) is not None:
+            if type(function := owner.value) is not FunctionType or name in vars(function):
+                kinds = [] if is_code(owner) else own_classes(type(function))
+                readable = all(program.family(kind.__name__) for kind in kinds[:1])
+                known = readable or not is_scripts(module_of(type(function)))
+                return program.attribute(self.family(owner), name) if known else None
+            own = f"{function.__globals__.get('__name__')}:{function.__code__.co_qualname}"
+            home = own if own in self.scopes else closure_scope(function).rstrip(":")
+        scope = self.scopes.get(home)
+        return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
+
+    def family(self, owner: Owner) -> str:
+        """The :meth:`Program.family` of the owner's class."""
+        kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
+        own = next(iter(own_classes(kind)), kind)
+        return self.program.family(class_name(own).rpartition(".")[2])
+
+    def is_only_logged(self, owner: Owner) -> bool:
+        """Whether no variable or attribute that leads to this object is used in training."""
+        look, pending = self.look, [owner]
+        for one in pending:
+            holders: list[Key | None] = [*self._holders.get(id(one.value), [one.variable])]
+            if id(one.value) in look.saved or is_code(one):
+                return False
+            for key in holders:
+                if key is not None and not self._is_used(key):
+                    continue
+                if key is None or (outer := look.owners.get(key[0])) is None:
+                    return False
+                pending += [outer] * all(outer is not seen for seen in pending)
+        return True
+
+    def may_use(self, held: HeldObject) -> bool:
+        """False if the script has given it to its own layer, and then only logs with it."""
+        key = id(held.layer), held.attribute
+        return key not in self.look.values or self._is_used(key)
+
+    def _is_used(self, key: Key) -> bool:
+        if key[1] == "self" or (name := self.name(key)) is None or self.influence.is_used(name):
+            return True
+        owner = self.look.owners.get(key[0])
+        return owner is not None and not is_code(owner) and _library_uses(owner, key[1])
+
+    @cached_property
+    def _holders(self) -> dict[int, list[Key]]:
+        """For each owner's id, the values that are the owner, contain it, or are bound to it."""
+        found: dict[int, list[Key]] = defaultdict(list)
+        scanned = 0
+        for key, value in self.look.values.items():
+            pending = [] if is_atom(value) else [value]
+            stop = (scanned + _SCANNED_MAX) // 2
+            for one in pending:
+                if id(one) in self.look.owners:
+                    found[id(one)].append(key)
+                elif len(pending) < _ITEMS_MAX and scanned < stop:
+                    is_bound = type(one) is MethodType or type(one) is partial
+                    inside = parts_of_code(one).values() if is_bound else items(one, _ITEMS_MAX)[1]
+                    pending += (part for part in inside if not is_atom(part))
+                    scanned += len(inside)
+        return found
+
+    # ---- code that runs beside the loop
+
+    @cached_property
+    def callbacks(self) -> list[Accesses]:
+        """The accesses of each hook: a function that a library may call, but not the loop."""
+        return list(self._callbacks.values())
+
+    def may_change(self, name: Name, *, from_elsewhere: bool) -> bool:
+        """Whether the loop or a hook changes it, as opposed to a function that the set-up calls.
+
+        ``from_elsewhere``: a function that this source never mentions may be called in training.
+        """
+        return any(name in one.touched for one in self.levels) or any(
+            scope.name in self._passed
+            or _yields(scope)
+            or (scope not in self.influence.called and (scope.is_method or from_elsewhere))
+            for scope, seen in self._callbacks.items()
+            if name in seen.touched
+        )
+
+    @cached_property
+    def _passed(self) -> set[str]:
+        """The names that are used other than in a call."""
+        nodes = [node for scope in self.program.scopes for node in scope.nodes]
+        calls = {id(node.func) for node in nodes if isinstance(node, ast.Call)}
+        return {last_name(node) for node in nodes if id(node) not in calls}
+
+    @cached_property
+    def _callbacks(self) -> dict[Scope, Accesses]:
+        known = {
+            *self._liveness.functions,
+            *(self.scopes.get(one.scope) for one in self.look.loops),
+        }
+        others = [one for one in self.program.scopes if one.name and one not in known]
+        ignored = {*STATE_METHODS, "__init__", "__post_init__", "__repr__", "__str__"}
+        return {one: self._of_callback(one) for one in others if one.name not in ignored}
+
+    def _of_callback(self, scope: Scope) -> Accesses:
+        """A hook's accesses.  Another call sets new locals, not those that a closure holds."""
+        seen = self._liveness.of_function(scope)
+        if _yields(scope):
+            return seen  # the same call goes on
+        return replace(seen, touched={name for name in seen.touched if name[0] != scope.key})
+
+    @cached_property
+    def read_afterwards(self) -> set[Name]:
+        """The names that the code after the loop may read."""
+        found: set[Name] = set()
+        for one in (one for one in self.look.loops if one.scope in self.scopes):
+            scope = self.scopes[one.scope]
+            end = max([one.line, *(n.end_lineno or 0 for n in _loops_around(one.line, scope))])
+            later = [n for n in scope.nodes if isinstance(n, ast.stmt) and n.lineno > end]
+            found |= self._liveness.of_block(sorted(later, key=lambda n: n.lineno), scope).may_read
+        return found
+
+    @cached_property
+    def inside_step(self) -> set[str]:
+        """The functions on the stack that the loop calls, whose variables last for one step."""
+        scopes = [one.scope for one in self.look.loops]
+        first = scopes.index(self._loops[0][1].key) if self._loops else 0
+        return {scope for scope in scopes[:first] if ":" in scope}
+
+    @cached_property
+    def ends_steps_itself(self) -> bool:
+        """Whether the loop calls ``end_step()``, so that more of its body may follow a snapshot."""
+        nodes = (node for scope in self.program.scopes for node in scope.nodes)
+        return any(last_name(node) == "end_step" for node in nodes)
+
+    # ---- what runs in a step, then what runs in an epoch
+
+    def _loop_levels(self) -> list[Accesses]:
+        levels = [self._liveness.of_loop(*one) for one in self._loops]
+        for inner, outer in pairwise(levels):
+            outer.periodic |= outer.written - inner.written
+        if levels:  # in case the call of the model was not recognized
+            levels[0].then(self._liveness.of_forward())
+        return levels
+
+    def _trainer_levels(self) -> list[Accesses]:
+        step, of_methods = Accesses(), self._liveness.of_methods
+        self._liveness.of_forward()
+        for hooks in STEP_HOOKS:
+            step.then(of_methods(hooks.split()))
+        step.periodic -= of_methods(["forward"]).periodic
+        periodic, epoch = Accesses(), Accesses()
+        for hooks in _PERIODIC_HOOKS:
+            periodic.then(of_methods(hooks.split()))
+        periodic.periodic |= periodic.written
+        step.then(periodic, always=False)
+        start, end = (of_methods(hooks.split()) for hooks in EPOCH_HOOKS)
+        for part in (start, step, end):
+            epoch.then(part)
+        epoch.periodic |= start.written | end.written
+        return [step, epoch]
+
+    def loop_counters(self) -> Iterator[Name]:
+        """``i`` of ``enumerate(session.steps())``, or of a ``range`` around ``begin_step()``."""
+        for loop, scope in self._loops[:1]:
+            if isinstance(loop, ast.For) and isinstance(call := loop.iter, ast.Call):
+                name = last_name(call.func)
+                start = [*call.args[1:], *call.keywords] if name == "enumerate" else call.args
+                if name in ("enumerate", "range") and not any(
+                    self._reads_restored(one, scope, self.derived) for one in start
+                ):
+                    counter = next(paired(loop.target, None))[0]
+                    if self.influence.relevant.intersection(self.program.names(counter, scope)):
+                        yield scope.key, last_name(counter)
+
+    # ---- what the script sets from restored values
+
+    def _find_derived(self) -> set[Name]:
+        in_loop = {id(node) for loop, _ in self._loops[:1] for node in ast.walk(loop)}
+        derived: set[Name] = set()
+        for scope in self.program.scopes:
+            on_stack = any(scope.key == one.scope for one in self.look.loops)
+            starts = words(scope.name) & {"init", "setup", "load", "resume", "restore"} or (
+                words(scope.name) & {"start", "begin"}
+                and words(scope.name) & {"train", "fit"}
+                and not words(scope.name) & {"batch"}
+            )
+            end = min((loop.lineno for loop, home in self._loops[:1] if home is scope), default=0)
+            nodes = scope.nodes if on_stack or starts else _when_unset(scope)
+            assignments = [n for n in nodes if isinstance(n, ast.Assign | ast.AnnAssign)]
+            for node in sorted(assignments, key=lambda one: one.lineno):
+                if id(node) in in_loop or 0 < end < node.lineno:
+                    continue
+                for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                    for target, value in paired(targets, node.value):
+                        if value is not None and self._reads_restored(value, scope, derived):
+                            derived.update(self.program.names(target, scope))
+        return derived
+
+    def _reads_restored(self, value: ast.AST, scope: Scope, derived: set[Name]) -> bool:
+        for node in ast.walk(value):
+            if derived.intersection(self.program.names(node, scope)):
+                return True
+            if isinstance(node, ast.Attribute):
+                holder = last_name(node.value)
+                of_session = holder in self.look.sessions or "session" in words(holder)
+                if node.attr in _COUNTERS or (of_session and node.attr in _RESTORED):
+                    return True
+        return False
+
+
+def is_code(owner: Owner) -> bool:
+    """Whether it is a class or a function."""
+    return issubclass(type(owner.value), type | FunctionType)
+
+
+def _library_uses(owner: Owner, attribute: str) -> bool:
+    """Whether the object is a library's, or has a library's class that mentions the attribute."""
+    own, *bases = classes(type(owner.value))
+    if not is_scripts(module_of(own)):
+        return not is_plain(owner.value)
+    inherited = [class_members(one) for one in bases if not is_scripts(module_of(one))]
+    methods = (one for members in inherited for one in members.values())
+    names = (one.__code__.co_names for one in methods if type(one) is FunctionType)
+    return any(attribute in one for one in (*inherited, *names))
+
+
+def _yields(scope: Scope) -> bool:
+    return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in scope.nodes)
+
+
+def _loops_around(line: int, scope: Scope) -> list[ast.For | ast.While]:
+    """The loops that contain ``line``, innermost first."""
+    loops = [node for node in scope.nodes if isinstance(node, ast.For | ast.While)]
+    around = [loop for loop in loops if loop.lineno <= line <= (loop.end_lineno or line)]
+    return sorted(around, key=lambda loop: -loop.lineno)
+
+
+def _when_unset(scope: Scope) -> Iterator[ast.AST]:
+    """The statements that run if something ``is None``, as in a new process."""
+    for node in scope.nodes:
+        if isinstance(node, ast.If):
+            test = node.test
+            parts = (
+                test.values
+                if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And)
+                else [test]
+            )
+            if any(isinstance(p, ast.Compare) and isinstance(p.ops[0], ast.Is) for p in parts):
+                yield from node.body

@@ -1,0 +1,130 @@
+"""Tells a library's bookkeeping, such as the table of a model card, from its training state.
+
+An attribute is bookkeeping if neither the script nor any code that a step may run mentions it, and
+if the hooks that run between steps only record it.  What can't be followed counts as used.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from copy import copy
+from functools import cached_property
+from types import FunctionType
+
+from ftrain.runtime.extensions.checks.unsaved.values import own_classes
+from ftrain.runtime.script.flow.analysis import (
+    EPOCH_HOOKS,
+    STATE_METHODS,
+    STEP_HOOKS,
+    ScriptAnalysis,
+)
+from ftrain.runtime.script.flow.influence import Influence
+from ftrain.runtime.script.flow.mentions import Mentions, names_in
+from ftrain.runtime.script.flow.program import Program, last_name, words
+from ftrain.runtime.script.objects import class_members, classes, is_scripts, module_of
+from ftrain.runtime.state.user.kept_objects import functions_of
+
+_OF_STEPS = {name for hooks in (*STEP_HOOKS, *EPOCH_HOOKS) for name in hooks.split()}
+# Attributes through which the frameworks' own code reaches the script's and a library's.
+_OF_STEPS |= {"step", "get_lr", "lr_lambdas", "compute_loss_func", "data_collator", "collate_fn"}
+_OF_STEPS |= {"dataset", "datasets", "sampler", "batch_sampler", "_modules", "_forward_hooks"}
+_OF_STEPS |= {"_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"}
+_START_HOOKS = {"on_init_end", "on_train_begin", "on_fit_start", "on_train_start"}
+_NOT_TRAINING = {"init", "save", "load", "push", "card", "eval", "evaluate", "evaluation", "test"}
+_NOT_TRAINING |= {"val", "validation", "predict", "prediction"}
+_WRITE_WEIGHTS = {"load_state_dict", "copy_"}
+
+
+class Bookkeeping:
+    """Answers for the loop of ``script``.  It does no work until it is asked about a library."""
+
+    def __init__(self, script: ScriptAnalysis) -> None:
+        self._script = script
+
+    def covers(self, kind: type, attribute: str) -> bool:
+        """Whether this attribute of an object of that class has no effect on training."""
+        libraries = [one for one in own_classes(kind) if not is_scripts(module_of(one))]
+        if not libraries or attribute in self._in_script:
+            return False
+        if any(_writes_weights_with(one, attribute) for one in libraries):
+            return False  # such as the best weights, which the script asks for after its loop
+        in_steps, found = self._mentions
+        if not found.complete or attribute in in_steps:
+            return False
+        return attribute not in found.names or self._is_only_recorded(attribute)
+
+    @cached_property
+    def _in_script(self) -> set[str]:
+        scopes = self._script.program.scopes
+        own = (one for one in scopes if is_scripts(one.key.partition(":")[0]))
+        return {name for scope in own for node in scope.nodes for name in _names(node)}
+
+    @cached_property
+    def _mentions(self) -> tuple[set[str], Mentions]:
+        """The names that steps may use, and what the hooks between steps add to those."""
+        look = self._script.look
+        holders = [one.value for one in look.owners.values()]
+        holders += (one.value for one in look.held_objects.values())
+        kinds = {id(type(one)): type(one) for one in holders}
+        bases = (base for kind in kinds.values() for base in own_classes(kind))
+        found = Mentions({module_of(base).partition(".")[0] for base in bases})
+        found.complete = bool(self._script.levels)  # else the loop's source is unknown
+        found.offer((name, value) for (_, name), value in look.values.items())
+        loops = (node for loop in self._script.loops for node in ast.walk(loop))
+        registered = (one.value for key, one in look.owners.items() if key in look.saved)
+        roots = [*look.layers, *registered, look.loader]
+        found.follow({*_OF_STEPS, *(name for node in loops for name in _names(node))}, roots)
+        in_steps = set(found.names)
+        kinds = {id(type(one)): type(one) for one in roots}
+        found.follow(name for kind in kinds.values() for name in _hooks(kind))
+        return in_steps, found
+
+    def _is_only_recorded(self, attribute: str) -> bool:
+        """Whether the source of all that mentions it is known, and shows no effect."""
+        known, relevant = self._influence
+        functions = self._mentions[1].functions
+        users = (one for one in functions if attribute in names_in(one.__code__))
+        return attribute not in relevant and all(_key(one) in known for one in users)
+
+    @cached_property
+    def _influence(self) -> tuple[set[str], set[str]]:
+        """The functions that training may run, and the attributes that have an effect in those."""
+        functions = self._mentions[1].functions
+        keys = set(map(_key, functions))
+        program = Program({id(one.__globals__): one.__globals__ for one in functions}.values())
+        running = copy(program)
+        running.scopes = [
+            one for one in program.scopes if {one.key, one.key.partition(".<locals>")[0]} & keys
+        ]
+        relevant = Influence(running).relevant
+        attributes = {name for home, name in relevant if home.startswith(".")}
+        return {one.key for one in running.scopes}, attributes
+
+
+def _key(function: FunctionType) -> str:
+    return f"{function.__globals__.get('__name__')}:{function.__code__.co_qualname}"
+
+
+def _names(node: ast.AST) -> Iterator[str]:
+    is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+    yield getattr(node, "value", "") if is_text else last_name(node)
+
+
+def _hooks(kind: type) -> Iterator[str]:
+    """The methods that a framework may call during training, other than to evaluate or to save."""
+    own = own_classes(kind)
+    inherited = {name for one in classes(kind) if one not in own for name in class_members(one)}
+    for name in (name for one in own for name in class_members(one)):
+        if name in _START_HOOKS or name in STATE_METHODS:
+            continue
+        is_other = words(name) & _NOT_TRAINING and "log" not in words(name)
+        if name.startswith("on_") or (name in inherited and not is_other):
+            yield name
+
+
+def _writes_weights_with(kind: type, attribute: str) -> bool:
+    members = (one for name, one in class_members(kind).items() if name != "__init__")
+    functions = (one for member in members for one in functions_of(member))
+    mentioned = (set(names_in(one.__code__)) for one in functions)
+    return any(attribute in names and names & _WRITE_WEIGHTS for names in mentioned)

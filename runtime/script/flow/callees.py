@@ -1,0 +1,648 @@
+"""Finds out whether a call only logs or saves, by what its callee resolves to.
+
+It runs none of the script's code, and imports nothing.  An expression resolves to all that it may
+stand for: to nothing if it is None, since no call on that can run.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import linecache
+import re
+import sys
+import warnings
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
+from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from ftrain.runtime.script.flow.program import chain, last_name, mutates, words
+from ftrain.runtime.script.objects import (
+    attributes,
+    class_members,
+    class_name,
+    classes,
+    globals_of,
+    is_scripts,
+    module_of,
+)
+from ftrain.runtime.script.syntax import children_of, nodes_in
+from ftrain.runtime.state.user.loop_variables import local_variables
+
+_LEVELS = "debug|info|success|warn|warning|warning_once|info_once|error|exception|critical|log"
+_WRITES = "write|writelines|flush|close"
+_TRACKS = r"log\w*|add_\w+|set_tags?|report_\w+|track|watch|save|finish|flush|close|end_run"
+# The known loggers and savers.  The packages, and the end of the path from there to the callee, as
+# in ``logging.getLogger().info``.  An object's path begins with its class or one of the bases.
+_KNOWN = {
+    "builtins": rf"print|open\(\)\.({_WRITES})",
+    "sys": rf"(stdout|stderr)\.({_WRITES})",
+    "io|_io|gzip|codecs|tempfile": rf"(open\(\)|TextIOWrapper|Buffered\w+|\w*File\w*)\.({_WRITES})",
+    "pathlib": rf"write_text|write_bytes|mkdir|open\(\)\.({_WRITES})",
+    "os": "makedirs|mkdir|fsync",
+    "csv|_csv": "writerow|writerows|writeheader",
+    "json|pickle|_pickle|yaml|joblib": "dump|safe_dump",
+    "pprint": "pprint|pp",
+    "warnings|_warnings": "warn",
+    "traceback": "print_exc|print_stack",
+    "logging|loguru|absl|structlog": f"{_LEVELS}|setLevel",
+    "accelerate|transformers|datasets|diffusers": rf"get_logger\(\)\.({_LEVELS})",
+    "click|typer": "echo|secho",
+    "rich": r"print|pprint|print_json|log|rule|add_row|Progress(\(\))?\.(update|advance)",
+    "tqdm": r"update|set_postfix\w*|set_description\w*|write|refresh|reset|close",
+    "matplotlib|seaborn": ".+",
+    # Before wandb.init(), its functions are placeholders.
+    "wandb": rf"{_TRACKS}|alert|define_metric|summary\.update|preinit_wrapper",
+    "mlflow|tensorboardX|swanlab|trackio|comet_ml|clearml|aim|dvclive": _TRACKS,
+    "neptune": "append|log|upload",
+    "torch": rf"save|save_state_dict|async_save|SummaryWriter(\(\))?\.({_TRACKS})",
+    "torchvision": "save_image",
+    "numpy": "save|savez|savez_compressed|savetxt",
+    "pandas": "to_csv|to_json|to_parquet",
+    "safetensors": "save_file|save_model",
+    r"\w+": "save_pretrained",
+    "accelerate": rf"print|log|save|save_state|save_model|get_tracker\(\).*\.({_TRACKS})",
+    "transformers": "log|log_metrics|save_metrics|save_model|save_state",
+    "deepspeed": "save_checkpoint|save_16bit_model",
+    "lightning|pytorch_lightning|lightning_fabric|lightning_utilities": (
+        r"print|log|log_dict|save|save_checkpoint|rank_zero_(debug|info|warn)|loggers?\b.+"
+    ),
+    "ftrain": r"Session(\(\))?\.(log|save)",
+}
+_LIGHTNING = ("lightning.", "pytorch_lightning.")
+_HOOK_PARAMETERS = {"trainer": "lightning.Trainer", "pl_module": "lightning.LightningModule"}
+_PASSIVE = ("argparse.", "types.", "abc.", "typing.", "torch.nn.")  # set no attribute on their own
+# What a logging function may call for its local variables.
+_PREPARING = (
+    *("builtins.", "os.", "pathlib.", "time.", "datetime.", "math."),
+    *("json.", "csv.", "logging.", "matplotlib."),
+)
+_READING_METHODS = {
+    "state_dict",
+    "unwrap_model",
+    "item",
+    "items",
+    "tolist",
+    "detach",
+    "cpu",
+    "mean",
+}
+_READING_METHODS |= {"get", "get_last_lr", "get_rank", "join", "format"}
+_TRAINING = {"train", "step", "backward", "forward", "fit", "update"}
+_DEPTH_MAX = 12  # of variables and calls that are followed
+_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+_Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
+_Scope = _Definition | _Comprehension | ast.ClassDef
+_Declaration = ast.Global | ast.Nonlocal
+_files: dict[str, tuple[list[str], File]] = {}  # by path, with the lines that were parsed
+
+
+# ---- the syntax of a file
+
+
+class File:
+    """A file's syntax tree, with the places that define functions and bind names."""
+
+    def __init__(self, tree: ast.Module) -> None:
+        self.tree = tree
+        self.parents: dict[ast.AST, ast.AST] = {}
+        # By their first line and their name.  One line may have several lambdas.
+        self.definitions: dict[tuple[int, str], list[ast.AST]] = defaultdict(list)
+        self.bindings: dict[str, list[Any]] = defaultdict(list)
+        self.uses: dict[str, list[ast.Name]] = defaultdict(list)
+        self.stores: dict[str, list[ast.Attribute]] = defaultdict(list)  # by the attribute's name
+        self._shared: set[tuple[ast.AST, str]] = set()  # by ``global`` or ``nonlocal``
+        self._scopes: dict[ast.AST, ast.AST] = {}
+        self._homes: dict[tuple[str, ast.AST], ast.AST] = {}
+        nodes: list[ast.AST] = [tree]
+        for node in nodes:  # in the order of ast.walk
+            for child in children_of(node):
+                self.parents[child] = node
+                nodes.append(child)
+            self._note(node)
+
+    def _note(self, node: ast.AST) -> None:
+        if isinstance(node, ast.Name):
+            (self.bindings if isinstance(node.ctx, ast.Store) else self.uses)[node.id].append(node)
+            return
+        if isinstance(node, ast.FunctionDef):
+            first = node.decorator_list[0].lineno if node.decorator_list else node.lineno
+            self.definitions[first, node.name] = [node]
+        if isinstance(node, ast.Lambda):
+            self.definitions[node.lineno, "<lambda>"].append(node)
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            self.stores[node.attr].append(node)
+        elif isinstance(node, _Declaration):
+            self._shared.update((self.scope_of(node), name) for name in node.names)
+        elif isinstance(node, ast.alias):
+            self.bindings[node.asname or node.name.partition(".")[0]].append(node)
+        elif isinstance(node, ast.arg):
+            self.bindings[node.arg].append(node)
+        elif name := getattr(node, "name", None):  # a definition, or what follows ``as``
+            self.bindings[name].append(node)
+
+    def around(self, node: ast.AST) -> Iterator[ast.AST]:
+        """The nodes that contain this one, from the inside, without the module."""
+        while (node := self.parents.get(node, self.tree)) is not self.tree:
+            yield node
+
+    def scope_of(self, node: ast.AST) -> ast.AST:
+        """The innermost function, class or comprehension around the node; or else the module."""
+        if node not in self._scopes:
+            scopes = (one for one in self.around(node) if isinstance(one, _Scope))
+            self._scopes[node] = next(scopes, self.tree)
+        return self._scopes[node]
+
+    def home_of(self, name: str, scope: ast.AST) -> ast.AST:
+        """The scope whose variable this name means in ``scope``."""
+        if (name, scope) not in self._homes:
+            self._homes[name, scope] = self._find_home(name, scope)
+        return self._homes[name, scope]
+
+    def _find_home(self, name: str, scope: ast.AST) -> ast.AST:
+        binds = any(self.scope_of(one) is scope for one in self.bindings[name])
+        if scope is self.tree or (binds and (scope, name) not in self._shared):
+            return scope
+        outer = self.scope_of(scope)
+        while isinstance(outer, ast.ClassDef):
+            outer = self.scope_of(outer)
+        return self.home_of(name, outer)
+
+
+def file_of(path: str, variables: Mapping[str, Any]) -> File:
+    """The file of some code whose globals are ``variables``.  It is empty if it can't be read."""
+    lines = linecache.getlines(path, dict(variables) if path[:1] == "<" else None)
+    # linecache returns the same list until it reads the file again.
+    if path not in _files or _files[path][0] is not lines:
+        _files[path] = lines, _file("".join(lines))
+    return _files[path][1]
+
+
+def definitions_of(function: FunctionType) -> tuple[ast.AST, ...]:
+    """The function's syntax: several nodes if lambdas share a line, and none without a source."""
+    code = function.__code__
+    file = file_of(code.co_filename, function.__globals__)
+    return tuple(file.definitions[code.co_firstlineno, code.co_name])
+
+
+def forget_files() -> None:
+    """Free the syntax trees."""
+    _file.cache_clear()
+    _files.clear()
+
+
+@lru_cache(64)
+def _file(source: str) -> File:
+    with warnings.catch_warnings(action="ignore"):  # Python has shown them already
+        try:
+            return File(ast.parse(source))
+        except SyntaxError:  # the file is being edited
+            return File(ast.parse(""))
+
+
+def closure_of(function: FunctionType) -> dict[str, Any]:
+    """The variables that the function takes from those around it, as far as they are set."""
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # it is not set yet
+            found[name] = cell.cell_contents
+    return found
+
+
+def may_train(nodes: Iterable[ast.AST]) -> bool:
+    """Whether they have a call whose name suggests training."""
+    calls = (one for node in nodes for one in nodes_in(node) if isinstance(one, ast.Call))
+    return any(words(last_name(one.func)) & _TRAINING for one in calls)
+
+
+def optimizes(node: ast.AST) -> bool:
+    """Whether it is a backward pass, or a step as an optimizer's.  Other steps have arguments."""
+    if not isinstance(node, ast.Call):
+        return False
+    name = last_name(node.func)
+    return name in ("backward", "manual_backward") or (name == "step" and not node.args)
+
+
+# ---- what an expression may stand for
+
+
+@dataclass(frozen=True, slots=True)
+class _Library:
+    """Something of a library, by its paths.  Without any, it may be anything."""
+
+    paths: tuple[str, ...] = ()
+
+    def then(self, step: str) -> _Library:
+        return _Library(tuple(path + step for path in self.paths))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Object:
+    """An instance of ``kind``.  The value is None if only the class is known."""
+
+    kind: type
+    value: Any = None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Function:
+    """A function of the script."""
+
+    node: Any
+    names: Names
+
+
+_Meaning = _Library | _Object | _Function
+_ANYTHING = _Library()
+
+
+@lru_cache(4096)
+def _is_known(path: str) -> bool:
+    known = (rf"({packages})\.(.*\.)?({ends})" for packages, ends in _KNOWN.items())
+    return any(re.fullmatch(pattern, path) for pattern in known)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Names:
+    """Resolves the names in a piece of the script's code."""
+
+    file: File
+    module: Mapping[str, Any]  # its globals
+    scope: ast.AST  # the function or the module that has the code
+    live: Mapping[str, Any] = field(default_factory=dict)  # other variables that it sees now
+    owner: _Object | None = None  # a method's ``self``
+    loops: tuple[ast.AST, ...] = ()  # the code, if it is a running frame's
+    depth: int = 0
+
+    @classmethod
+    def of_frame(cls, frame: FrameType, scope: ast.AST, loops: tuple[ast.AST, ...]) -> Names:
+        """The names in the ``loops`` of a running function or module, whose syntax is ``scope``."""
+        code = frame.f_code
+        unset = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars))
+        file = file_of(code.co_filename, frame.f_globals)
+        return cls(file, frame.f_globals, scope, unset | local_variables(frame), loops=loops)
+
+    @classmethod
+    def of_function(cls, function: FunctionType, scope: ast.AST, owner: object = None) -> Names:
+        """The names of a function, whose syntax is ``scope``.  ``owner`` is a method's object."""
+        file = file_of(function.__code__.co_filename, function.__globals__)
+        live = dict.fromkeys(function.__code__.co_freevars) | closure_of(function)
+        known = None if owner is None else _Object(type(owner), owner)
+        return cls(file, function.__globals__, scope, live, known)
+
+    def only_logs(self, call: ast.Call) -> bool:
+        """Whether it calls a logger or a saver, with arguments that change nothing."""
+        if not all(map(_is_logger, self._meanings(call.func))):
+            return False
+        return not any(map(self.has_effect, ast.iter_child_nodes(call)))
+
+    def has_effect(self, expression: ast.AST) -> bool:
+        """Whether evaluating it seems to train, or to change a variable or an object."""
+        for node in nodes_in(expression):
+            if isinstance(node, ast.NamedExpr | ast.Yield | ast.YieldFrom | ast.Await):
+                return True
+            if isinstance(node, ast.Call):
+                name = last_name(node.func)
+                if mutates(name) or name in ("next", "setattr") or self._calls_writer(node, set()):
+                    return True
+        return may_train([expression])
+
+    def _calls_writer(self, call: ast.Call, seen: set[ast.AST]) -> bool:
+        """Whether it runs a function of the script that optimizes, or sets more than its locals."""
+        for callee in self._meanings(call.func):
+            if callee == _ANYTHING:  # which is also where a long search ends
+                break
+            if isinstance(callee, _Function) and callee.node not in seen:
+                seen.add(callee.node)
+                inside = nodes_in(callee.node)
+                if any(map(optimizes, inside)) or _sets_more_than_locals(inside):
+                    return True
+                calls = (one for one in inside if isinstance(one, ast.Call))
+                if any(callee.names._calls_writer(one, seen) for one in calls):
+                    return True
+        return False
+
+    def _is_silent(self, node: ast.AST) -> bool:
+        """Whether a part of a function does no more than log, and set local variables for that."""
+        if isinstance(node, ast.Expr):
+            is_logged = isinstance(node.value, ast.Call) and self.only_logs(node.value)
+            return is_logged or isinstance(node.value, ast.Constant)
+        if isinstance(node, ast.Return) and node.value:
+            return self._is_silent(ast.Expr(node.value))
+        if isinstance(node, ast.expr):
+            stored = (one for one in nodes_in(node) if not isinstance(one, ast.Name))
+            is_set = any(isinstance(getattr(one, "ctx", None), ast.Store) for one in stored)
+            return not (is_set or self.has_effect(node))
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
+            calls = (one for one in nodes_in(node.value) if isinstance(one, ast.Call))
+            if not all(map(self._prepares, calls)):
+                return False
+        if isinstance(node, ast.AugAssign):  # in place, for a tensor
+            is_text = isinstance(node.value, ast.JoinedStr)
+            return is_text and self._is_silent(node.target) and self._is_silent(node.value)
+        if isinstance(node, ast.Global | ast.Nonlocal | ast.Raise | ast.Delete):
+            return False
+        return all(map(self._is_silent, ast.iter_child_nodes(node)))
+
+    def _prepares(self, call: ast.Call) -> bool:
+        """Whether a call only makes a text, a path or a copy, as a logging function needs them."""
+        if isinstance(call.func, ast.Attribute) and call.func.attr in _READING_METHODS:
+            return True
+        return all(
+            isinstance(one, _Library) and any(path.startswith(_PREPARING) for path in one.paths)
+            for one in self._meanings(call.func)
+        )
+
+    def _meanings(self, node: ast.AST | None) -> Iterator[_Meaning]:
+        if self.depth > _DEPTH_MAX:
+            yield _ANYTHING
+        elif isinstance(node, ast.Name):
+            yield from self._variable(node.id, self.file.scope_of(node))
+        elif isinstance(node, ast.Attribute):
+            for holder in self._meanings(node.value):
+                yield from self._attribute(holder, node.attr)
+        elif isinstance(node, ast.Call):
+            yield from _results(self._meanings(node.func))
+        elif isinstance(node, ast.Subscript):
+            yield from _followed(self._meanings(node.value), "[]")
+        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):  # of a path
+            for left in self._meanings(node.left):
+                yield from _results(self._attribute(left, "__truediv__"))
+        elif isinstance(node, ast.IfExp | ast.BoolOp):
+            for one in (node.body, node.orelse) if isinstance(node, ast.IfExp) else node.values:
+                yield from self._meanings(one)
+        elif isinstance(node, ast.Lambda):
+            yield _Function(node, self)
+        elif not (isinstance(node, ast.Constant) and node.value is None):
+            yield _ANYTHING
+
+    def _deeper(self) -> Names:
+        return replace(self, depth=self.depth + 1)
+
+    # ---- variables
+
+    def _variable(self, name: str, scope: ast.AST) -> Iterator[_Meaning]:
+        """Its value now, and those that it may still get."""
+        file = self.file
+        home = file.home_of(name, scope)
+        bindings = [b for b in file.bindings[name] if file.home_of(name, file.scope_of(b)) is home]
+        is_live = name in self.live and file.home_of(name, self.scope) is home
+        if home is file.tree and name not in self.module and not bindings:
+            yield _Library((f"builtins.{name}",)) if name in vars(builtins) else _ANYTHING
+        elif home is file.tree or is_live:
+            value = (self.module if home is file.tree else self.live).get(name)
+            yield from self._live(value)
+            bindings = self._pending(bindings, home, is_unset=value is None)
+        for binding in bindings:
+            yield from self._deeper()._bound(binding)
+
+    def _pending(self, bindings: list[Any], home: ast.AST, *, is_unset: bool) -> list[Any]:
+        """The bindings in the code itself.  For an unset variable also all that may run later."""
+        line = self._running_line(home)
+        found = []
+        for binding in bindings:
+            around = list(self.file.around(binding))
+            is_inside = any(one in around for one in self.loops or [self.scope])
+            is_later = 0 < line <= binding.lineno or self.file.scope_of(binding) is not home
+            is_repeated = any(_is_loop_at(one, line) for one in around)
+            if is_inside or (is_unset and (is_later or is_repeated)):
+                found.append(binding)
+        return found
+
+    def _running_line(self, scope: ast.AST) -> int:
+        """The line that a function or the module is at; 0 if it has ended."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None:
+            name = frame.f_code.co_name
+            if frame.f_globals is self.module and name == getattr(scope, "name", "<module>"):
+                return frame.f_lineno
+            frame = frame.f_back
+        return 0
+
+    def _bound(self, target: Any) -> Iterator[_Meaning]:
+        """What an assignment, an import or another binding gives to its target."""
+        parent = self.file.parents[target]
+        if isinstance(target, ast.FunctionDef):
+            yield _Function(target, self)
+        elif isinstance(target, ast.arg):
+            yield from self._parameter(target)
+        elif isinstance(target, ast.alias) and isinstance(parent, ast.Import):
+            yield _imported(target.name if target.asname else target.name.partition(".")[0])
+        elif isinstance(target, ast.alias) and isinstance(parent, ast.ImportFrom):
+            module = _ANYTHING if parent.level else _imported(str(parent.module))
+            yield from self._attribute(module, target.name)
+        elif isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr):
+            yield from self._meanings(parent.value)
+        elif isinstance(parent, ast.withitem):
+            yield from _followed(self._meanings(parent.context_expr), "")
+        elif isinstance(parent, ast.Tuple):
+            values = getattr(self.file.parents[parent], "value", None)
+            if isinstance(values, ast.Tuple) and len(values.elts) == len(parent.elts):
+                yield from self._meanings(values.elts[parent.elts.index(target)])
+            else:  # as in ``figure, axes = plt.subplots()``
+                yield from _followed(self._bound(parent), "[]")
+        else:
+            yield _ANYTHING
+
+    def _parameter(self, parameter: ast.arg) -> Iterator[_Meaning]:
+        function: Any = self.file.scope_of(parameter)
+        around = self.file.scope_of(function)
+        if isinstance(around, ast.ClassDef):
+            owner = self.owner
+            if not (owner and around.name in _own_classes(owner.kind)):
+                named = self._variable(around.name, self.file.scope_of(around))
+                owner = next((one for one in _results(named) if isinstance(one, _Object)), None)
+            if owner and parameter.arg == "self":
+                yield owner
+                return
+            is_hook = owner and any(one.startswith(_LIGHTNING) for one in _bases(owner.kind).paths)
+            if is_hook and parameter.arg in _HOOK_PARAMETERS:
+                yield _Library((_HOOK_PARAMETERS[parameter.arg],))
+                return
+        elif arguments := self._arguments(function, parameter):
+            for argument in arguments:
+                yield from self._meanings(argument)
+            return
+        kind = parameter.annotation
+        if isinstance(kind, ast.BinOp) and isinstance(kind.right, ast.Constant):  # ``| None``
+            kind = kind.left
+        elif isinstance(kind, ast.Subscript) and last_name(kind.value) == "Optional":
+            kind = kind.slice
+        yield from _followed(self._meanings(kind), "()")
+
+    def _arguments(self, function: Any, parameter: ast.arg) -> list[ast.AST | None]:
+        """What each call passes, if all calls are in sight.  No other file calls the main one."""
+        declared = function.args
+        positional = [*declared.posonlyargs, *declared.args]
+        defaults = dict(zip(positional[::-1], declared.defaults[::-1], strict=False))
+        defaults.update(zip(declared.kwonlyargs, declared.kw_defaults, strict=True))
+        is_main = self.module.get("__name__") == "__main__"
+        found: list[ast.AST | None] = []
+        for use in self.file.uses[getattr(function, "name", "")] if is_main else ():
+            call = self.file.parents[use]
+            if not (isinstance(call, ast.Call) and call.func is use):
+                return []
+            named = {one.arg: one.value for one in call.keywords}
+            if None in named or any(isinstance(one, ast.Starred) for one in call.args):
+                return []
+            given = defaults | dict(zip(positional, call.args, strict=False))
+            found.append(named.get(parameter.arg, given.get(parameter)))
+        return found
+
+    # ---- values
+
+    def _live(self, value: Any, owner: _Object | None = None) -> Iterator[_Meaning]:
+        kind = type(value)
+        deeper = self._deeper()
+        if value is None:
+            return
+        if self.depth > _DEPTH_MAX:
+            yield _ANYTHING
+        elif issubclass(kind, ModuleType):
+            name = str(globals_of(value).get("__name__"))
+            yield _Object(kind, value) if is_scripts(name) else _Library((name,))
+        elif issubclass(kind, type):
+            is_own = is_scripts(module_of(value))
+            yield _Object(type, value) if is_own else _bases(value)
+        elif kind is MethodType or kind is staticmethod or kind is classmethod:
+            bound = _Object(type(value.__self__), value.__self__) if kind is MethodType else owner
+            yield from deeper._live(value.__func__, bound)
+        elif kind is partial:
+            yield from deeper._live(value.func)
+        elif (inner := attributes(value).get("__wrapped__")) is not None:
+            yield from deeper._live(inner, owner)
+        elif kind is FunctionType and is_scripts(str(value.__globals__.get("__name__"))):
+            nodes = definitions_of(value)
+            for node in nodes:
+                names = Names.of_function(value, node)
+                yield _Function(node, replace(names, owner=owner, depth=deeper.depth))
+            yield from () if nodes else (_ANYTHING,)
+        elif kind is FunctionType:
+            yield _Library((f"{value.__globals__.get('__name__')}.{value.__code__.co_qualname}",))
+        elif kind is BuiltinFunctionType:
+            module = value.__module__ or module_of(type(value.__self__))
+            yield _Library((f"{module}.{value.__qualname__}",))
+        else:
+            yield _Object(kind, value)
+
+    def _attribute(self, holder: _Meaning, name: str) -> Iterator[_Meaning]:
+        if not isinstance(holder, _Object):
+            yield from _followed([holder], f".{name}")
+        elif issubclass(holder.kind, ModuleType):
+            variables = globals_of(holder.value)
+            file = file_of(str(variables.get("__file__")), variables)
+            names = Names(file, variables, file.tree, depth=self.depth + 1)
+            yield from names._variable(name, file.tree)
+        else:
+            yield from self._member(_Object(holder.value) if holder.kind is type else holder, name)
+
+    def _member(self, holder: _Object, name: str) -> Iterator[_Meaning]:
+        """An object's method, or its attribute's value now and those that it may still get."""
+        inherited = _bases(holder.kind).then(f".{name}")
+        definer = next((one for one in classes(holder.kind) if name in class_members(one)), None)
+        held = {} if holder.value is None else attributes(holder.value)
+        if type(modules := held.get("_modules")) is dict:
+            held |= modules
+        if definer and not is_scripts(module_of(definer)):
+            yield inherited
+            return
+        value = held.get(name, class_members(definer)[name] if definer else None)
+        if value is not None:
+            yield from self._live(value, holder)
+            if name in held or type(value) is FunctionType:
+                return
+        stores = list(self._stores(holder, name))
+        is_passive = all(one.startswith(_PASSIVE) for one in inherited.paths)
+        if not (stores or definer or (name in held and is_passive)):
+            yield inherited  # the library may set it later
+        for names, store in stores:
+            in_constructor = getattr(names.file.scope_of(store), "name", "") == "__init__"
+            if not (in_constructor and name in held):
+                yield from names._bound(store)
+
+    def _stores(self, holder: _Object, name: str) -> Iterator[tuple[Names, ast.Attribute]]:
+        """The assignments to this attribute, in this file and in those of the object's classes."""
+        own = [one for one in classes(holder.kind) if is_scripts(module_of(one))]
+        members = (member for one in own for member in class_members(one).values())
+        files = {self.file: self.module}
+        for one in (member for member in members if type(member) is FunctionType):
+            files.setdefault(file_of(one.__code__.co_filename, one.__globals__), one.__globals__)
+        kinds = _own_classes(holder.kind)
+        for file, variables in files.items():
+            names = Names(file, variables, file.tree, owner=holder, depth=self.depth + 1)
+            for store in file.stores[name]:
+                around = file.scope_of(file.home_of("self", file.scope_of(store)))
+                if last_name(store.value) != "self" or getattr(around, "name", "") in kinds:
+                    yield names, store
+
+
+def _is_logger(callee: _Meaning) -> bool:
+    if not isinstance(callee, _Function):
+        return isinstance(callee, _Library) and any(map(_is_known, callee.paths))
+    node = callee.node
+    names = callee.names._deeper()
+    body = [ast.Expr(node.body)] if isinstance(node, ast.Lambda) else node.body
+    return all(map(names._is_silent, body))
+
+
+def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
+    """Whether a function with these nodes changes more than the containers that it has made."""
+    assignments = (one for one in nodes if isinstance(one, ast.Assign))
+    made = {last_name(target) for one in assignments for target in one.targets}
+    for node in nodes:
+        is_stored = isinstance(getattr(node, "ctx", None), ast.Store)
+        if isinstance(node, ast.Global | ast.Nonlocal):
+            return True
+        if isinstance(node, ast.Attribute) and is_stored:
+            return True
+        if isinstance(node, ast.Attribute | ast.Subscript):
+            is_changed = is_stored or mutates(last_name(node))
+            if is_changed and made.isdisjoint(map(last_name, chain(node.value))):
+                return True
+    return False
+
+
+def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
+    """What calling them may return."""
+    for callee in callees:
+        if isinstance(callee, _Object) and callee.kind is type:
+            yield _Object(callee.value)
+        elif isinstance(callee, _Function) and isinstance(callee.node, ast.FunctionDef):
+            returns = (one for one in nodes_in(callee.node) if isinstance(one, ast.Return))
+            values: list[ast.AST | None] = [one.value for one in returns if one.value]
+            for value in values or [None]:
+                yield from callee.names._deeper()._meanings(value)
+        else:
+            yield from _followed([callee], "()")
+
+
+def _followed(meanings: Iterable[_Meaning], step: str) -> Iterator[_Library]:
+    """The paths after one more step, which is known only of a library's things."""
+    for one in meanings:
+        known = _bases(one.kind) if isinstance(one, _Object) else one
+        yield known.then(step) if isinstance(known, _Library) else _ANYTHING
+
+
+def _bases(kind: type) -> _Library:
+    """The libraries' classes among the class and its bases."""
+    known = (one for one in classes(kind)[:-1] if not is_scripts(module_of(one)))
+    return _Library(tuple(f"{module_of(one)}.{class_name(one)}" for one in known))
+
+
+def _own_classes(kind: type) -> set[str]:
+    """The names of the script's classes among the class and its bases."""
+    own = (one for one in classes(kind) if is_scripts(module_of(one)))
+    return {class_name(one).rpartition(".")[2] for one in own}
+
+
+def _imported(name: str) -> _Meaning:
+    module = sys.modules.get(name)
+    return _Object(ModuleType, module) if module and is_scripts(name) else _Library((name,))
+
+
+def _is_loop_at(node: ast.AST, line: int) -> bool:
+    return isinstance(node, ast.For | ast.While) and node.lineno <= line <= (node.end_lineno or 0)

@@ -1,0 +1,294 @@
+"""The script's code without its logging: a digest of it, and the values that it reads."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cache, lru_cache, partial
+from types import FrameType, FunctionType
+from typing import Any
+
+import xxhash
+
+from ftrain.runtime.script.flow.callees import (
+    Names,
+    definitions_of,
+    file_of,
+    forget_files,
+    may_train,
+)
+from ftrain.runtime.script.flow.influence import is_logging
+from ftrain.runtime.script.flow.program import chain, last_name, mutates, words
+from ftrain.runtime.script.syntax import children_of, nodes_in
+
+_RETURN_LOSS = {"forward", "training_step", "compute_loss"}
+_SESSION_LOOPS = {"steps", "epochs", "begin_step"}
+_BLOCKS = {"body", "orelse", "finalbody", "handlers", "cases"}  # the fields that hold statements
+_Loop = ast.For | ast.While
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """A variable, and the attributes and constant keys that the code takes from it."""
+
+    variable: str
+    steps: tuple[str, ...] = ()
+    attributes: tuple[str, ...] = ()  # those of the steps that are written with a dot
+    is_passed: bool = False  # to a call that stands alone, and so is made for its effect
+
+
+@dataclass(frozen=True, slots=True)
+class Code:
+    """Some statements.  The digest is empty if they only log."""
+
+    digest: str
+    reads: tuple[Read, ...]  # of the variables that they don't assign
+    called: frozenset[str]  # the attributes of ``self`` that they use
+    written: frozenset[str]  # those that they set or change
+    of_loss: frozenset[str]  # the names whose values reach a backward pass
+
+
+def code_of(function: FunctionType, *, released: bool = False, owner: object = None) -> Code | None:
+    """The function's body; None if its source can't be read.
+
+    Args:
+        released: leave out what version 0.5.0 did, to compare with its records.
+        owner: a method's object, whose attributes may hold loggers.
+    """
+    nodes = definitions_of(function)
+    if not nodes:
+        return None
+    return _without_logging(
+        nodes, None if released else Names.of_function(function, nodes[0], owner)
+    )
+
+
+def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
+    """The loops that a frame is in or has over a Session, but for those around ``set_up_line``."""
+    tree = file_of(frame.f_code.co_filename, frame.f_globals).tree
+    around = [one for one in nodes_in(tree) if _is_function_at(one, frame)]
+    scope = around[-1] if around else tree
+    loops = _outer_loops(scope, set_up_line)
+    current = [one for one in loops if _contains(one, frame.f_lineno)]
+    if not current:
+        return None
+    nodes = tuple(one for one in loops if one in current or _is_over_session(one))
+    return _without_logging(nodes, None if released else Names.of_frame(frame, scope, nodes))
+
+
+def forget_sources() -> None:
+    """Free the syntax trees."""
+    forget_files()
+    _code.cache_clear()
+
+
+def _contains(node: ast.stmt, line: int) -> bool:
+    return node.lineno <= line <= (node.end_lineno or node.lineno)
+
+
+def _is_function_at(node: ast.AST, frame: FrameType) -> bool:
+    is_named = isinstance(node, ast.FunctionDef) and node.name == frame.f_code.co_name
+    return is_named and isinstance(node, ast.stmt) and _contains(node, frame.f_lineno)
+
+
+def _outer_loops(node: ast.AST, set_up_line: int) -> list[_Loop]:
+    found: list[_Loop] = []
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, _Loop) and not _contains(child, set_up_line):
+            found.append(child)
+        elif not isinstance(child, ast.FunctionDef | ast.ClassDef | ast.expr):
+            found += _outer_loops(child, set_up_line)
+    return found
+
+
+def _is_over_session(loop: _Loop) -> bool:
+    calls = (one for one in nodes_in(loop) if isinstance(one, ast.Call))
+    return any(last_name(one.func) in _SESSION_LOOPS for one in calls)
+
+
+def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
+    """Without ``names``, by the rule of version 0.5.0."""
+    is_idle = cache(partial(_is_idle, names=names) if names else _was_idle)
+    pruner = _Pruner(is_idle)
+    kept = pruner.block(nodes)
+    if pruner.keeps_dicts:
+        inside = (one for node in kept for one in nodes_in(node))
+        read = {one.id for one in inside if isinstance(one, ast.Name) and not _is_stored(one)}
+        pruner = _Pruner(is_idle, still_read=read)
+        pruner.block(nodes)
+    return _code(nodes, frozenset(pruner.dropped))
+
+
+def _is_idle(node: ast.stmt, names: Names) -> bool:
+    """Whether a statement, apart from those in its blocks, does nothing that training could see."""
+    if isinstance(node, ast.Expr):
+        return isinstance(node.value, ast.Call) and names.only_logs(node.value)
+    if isinstance(node, ast.For):  # any other loop may use up an iterator
+        is_over_dict = isinstance(node.iter, ast.Call) and last_name(node.iter.func) == "items"
+        return is_over_dict and not names.has_effect(node.iter)
+    is_dict = isinstance(node, ast.Assign) and isinstance(node.value, ast.Dict)
+    if not (is_dict or isinstance(node, ast.If | ast.With | ast.Try | ast.Assert)):
+        return False
+    own = (one for one in ast.iter_child_nodes(node) if isinstance(one, ast.expr | ast.withitem))
+    return not any(map(names.has_effect, own))
+
+
+def _was_idle(node: ast.stmt) -> bool:
+    """:func:`_is_idle` in version 0.5.0, which went by the words in a callee's name."""
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        names = map(last_name, chain(node.value.func))
+        logs = any(is_logging(name) or "save" in words(name) for name in names)
+        return logs and not may_train(node.value.args)
+    if isinstance(node, ast.Assign):
+        return isinstance(node.value, ast.Dict) and not may_train([node])
+    return isinstance(node, ast.If | ast.With | ast.Assert)
+
+
+@lru_cache(1024)
+def _code(nodes: tuple[ast.AST, ...], idle: frozenset[ast.AST]) -> Code:
+    kept = _Pruner(idle.__contains__, still_read=()).block(nodes)
+    tree = ast.Module([ast.Expr(one) if isinstance(one, ast.Lambda) else one for one in kept], [])
+    inside = nodes_in(tree)
+    assigned = {one.arg for one in inside if isinstance(one, ast.arg)}
+    assigned |= {one.id for one in inside if isinstance(one, ast.Name) and _is_stored(one)}
+    changed = [one for one in inside if isinstance(one, ast.Attribute) and _is_stored(one)]
+    changed += _changed_in_place(inside)
+    assigned |= {one.id for one in changed if isinstance(one, ast.Name)}
+    reads = dict.fromkeys(_reads(tree))
+    own = (one.steps[0] for one in reads if one.variable == "self" and one.steps)
+    calls = (one for one in inside if isinstance(one, ast.Expr))
+    passed = {read for one in calls for read in _reads(one)}
+    outer = (one for one in reads if one.variable not in assigned)
+    is_empty = all(isinstance(one, ast.FunctionDef) and not one.body for one in tree.body)
+    return Code(
+        digest="" if is_empty else xxhash.xxh3_64_hexdigest(ascii(ast.unparse(tree)).encode()),
+        reads=tuple(replace(one, is_passed=one in passed) for one in outer),
+        called=frozenset(own),
+        written=frozenset(one.attr for one in changed if isinstance(one, ast.Attribute)),
+        of_loss=_of_loss(inside),
+    )
+
+
+def _of_loss(nodes: Collection[ast.AST]) -> frozenset[str]:
+    """The names in the loss, and in the assignments that lead to it."""
+    pending: list[ast.AST] = []
+    sources: dict[str, list[ast.AST]] = {}
+    for node in nodes:
+        if isinstance(node, ast.Call) and "backward" in words(last_name(node.func)):
+            pending.append(node)
+        elif isinstance(node, ast.FunctionDef) and node.name in _RETURN_LOSS:
+            pending += (one for one in nodes_in(node) if isinstance(one, ast.Return))
+        elif isinstance(node, ast.Assign | ast.AugAssign):
+            for one in nodes_in(node):
+                if isinstance(one, ast.Name) and _is_stored(one):
+                    sources.setdefault(one.id, []).append(node.value)
+    found: set[str] = set()
+    while pending:
+        for name in map(last_name, nodes_in(pending.pop())):
+            found.add(name)
+            pending += sources.pop(name, ())
+    return frozenset(found)
+
+
+def _is_stored(node: ast.Name | ast.Attribute | ast.Subscript) -> bool:
+    return not isinstance(node.ctx, ast.Load)
+
+
+def _changed_in_place(nodes: Iterable[ast.AST]) -> Iterator[Any]:
+    """The containers that are added to, such as a list of losses."""
+    for node in nodes:
+        if isinstance(node, ast.Subscript | ast.Attribute):
+            method = last_name(node)  # a scaler or an average is updated too, and has settings
+            is_item = isinstance(node, ast.Subscript) and _is_stored(node)
+            if is_item or (mutates(method) and method != "update"):
+                yield node.value
+
+
+def _reads(root: ast.AST) -> Iterator[Read]:
+    pending = [root]
+    while pending:
+        node = pending.pop()
+        if (read := _read(node)) is None:
+            pending += reversed(children_of(node))
+            continue
+        yield read
+        if isinstance(node, ast.Call):
+            pending += reversed(node.args[1:])  # a default value
+
+
+def _read(node: ast.AST) -> Read | None:
+    """What ``a``, ``a.b``, ``a["b"]``, ``a.get("b")`` or ``getattr(a, "b")`` reads."""
+    if isinstance(node, ast.Name):
+        return Read(node.id)
+    if isinstance(node, ast.Attribute):
+        whole = _read(node.value)
+        steps = (node.attr,)
+        return whole and Read(whole.variable, whole.steps + steps, whole.attributes + steps)
+    if isinstance(node, ast.Subscript):
+        return _item(node.value, node.slice)
+    if not (isinstance(node, ast.Call) and node.args):
+        return None
+    if last_name(node.func) == "getattr" and len(node.args) > 1:
+        return _item(node.args[0], node.args[1])
+    if isinstance(node.func, ast.Attribute) and node.func.attr == "get":
+        return _item(node.func.value, node.args[0])
+    if isinstance(node.func, ast.Attribute) and node.func.attr == "getenv":
+        return _item(ast.Attribute(node.func.value, "environ"), node.args[0])
+    return None
+
+
+def _item(holder: ast.AST, key: ast.AST) -> Read | None:
+    if not (isinstance(key, ast.Constant) and isinstance(key.value, str)):
+        return None
+    whole = _read(holder)
+    return whole and Read(whole.variable, (*whole.steps, key.value), whole.attributes)
+
+
+class _Pruner:
+    """Copies statements without docstrings, and without the idle ones that hold no others.
+
+    ``is_idle`` follows calls into other files, so it is asked only where its answer decides.  An
+    idle assignment is of a dict.  It was made to be saved, unless it is ``still_read``.  Without
+    that argument, all assignments stay.
+    """
+
+    def __init__(
+        self, is_idle: Callable[[ast.stmt], bool], still_read: Collection[str] | None = None
+    ) -> None:
+        self.dropped: list[ast.stmt] = []  # the idle ones
+        self.keeps_dicts = False
+        self._is_idle = is_idle
+        self._still_read = still_read
+
+    def block(self, nodes: Iterable[ast.AST]) -> list[Any]:
+        """What is left of them.  The copies share the originals' expressions."""
+        return [kept for one in nodes if (kept := self._pruned(one)) is not None]
+
+    def _pruned(self, node: ast.AST) -> ast.AST | None:
+        is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        if is_text or isinstance(node, ast.Pass):
+            return None
+        if isinstance(node, ast.Lambda):
+            return node
+        blocks = {name: self.block(getattr(node, name)) for name in node._fields if name in _BLOCKS}
+        kept = type(node)(**vars(node) | blocks) if blocks else node
+        if isinstance(node, ast.stmt) and self._may_go(kept) and self._is_idle(node):
+            self.dropped.append(node)
+            return None
+        return kept
+
+    def _may_go(self, node: ast.AST) -> bool:
+        if not isinstance(node, ast.Assign):
+            return not _holds_statement(node)
+        read = self._still_read
+        if read is None:
+            self.keeps_dicts |= isinstance(node.value, ast.Dict)
+            return False
+        return all(isinstance(one, ast.Name) and one.id not in read for one in node.targets)
+
+
+def _holds_statement(node: ast.AST) -> bool:
+    """Whether one of its blocks does, which includes those of its ``except`` clauses."""
+    inside = (one for name in node._fields if name in _BLOCKS for one in getattr(node, name))
+    return any(isinstance(one, ast.stmt) or _holds_statement(one) for one in inside)

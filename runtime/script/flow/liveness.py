@@ -1,0 +1,265 @@
+"""Which variables and attributes a step reads before it has set them."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from ftrain.runtime.script.flow.program import (
+    Name,
+    Program,
+    Scope,
+    container,
+    is_self,
+    last_name,
+    mutates,
+    named_attribute,
+    paired,
+    words,
+)
+
+_RESETS = {"clear", "zero_", "fill_", "fill", "copy_", "seed", "manual_seed", "reset"}
+_RESETS |= {"normal_", "uniform_", "set_state", "setstate", "load_state_dict"}
+_FILLS_FIRST_ARGUMENT = {"all_gather_into_tensor", "reduce_scatter_tensor", "all_to_all_single"}
+_NO_SETTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx", "rank", "master", "main"}
+
+
+@dataclass
+class Accesses:
+    """The reads and writes of a piece of code, and of the known functions that it calls."""
+
+    may_read: set[Name] = field(default_factory=set)  # on some path, before it is set
+    reads_first: set[Name] = field(default_factory=set)  # before any statement that may set it
+    always_set: set[Name] = field(default_factory=set)
+    may_set: set[Name] = field(default_factory=set)  # whole, from other values
+    written: set[Name] = field(default_factory=set)  # set or changed, whatever the settings are
+    periodic: set[Name] = field(default_factory=set)  # likewise, but only in some steps
+    updated: set[Name] = field(default_factory=set)  # set or changed after such a read
+    touched: set[Name] = field(default_factory=set)  # set or changed, with some settings
+    advanced: set[Name] = field(default_factory=set)  # by next()
+    always_advanced: set[Name] = field(default_factory=set)
+
+    def then(self, later: Accesses, *, always: bool = True) -> None:
+        """Append code that follows; ``always``: on every path."""
+        self.updated |= later.updated - self.always_set
+        sets_first = later.may_read - later.reads_first  # as in a second call of one function
+        self.updated |= ((later.written | later.may_set) & self.may_read) - sets_first
+        self.may_read |= later.may_read - self.always_set
+        self.reads_first |= later.reads_first - self.may_set
+        self.may_set |= later.may_set
+        self.written |= later.written
+        self.touched |= later.touched
+        self.periodic |= later.periodic
+        self.advanced |= later.advanced
+        if always:
+            self.always_set |= later.always_set
+            self.always_advanced |= later.always_advanced
+
+    def write(self, names: list[Name]) -> None:
+        """Append a statement that sets or changes ``names``."""
+        self.written.update(names)
+        self.touched.update(names)
+        self.updated.update(self.may_read.intersection(names))
+
+
+def unordered(parts: Collection[Accesses]) -> Accesses:
+    """Combine functions that run in an unknown order: what one only reads, another has set."""
+    whole = Accesses()
+    for part in parts:
+        whole.then(Accesses(always_set=part.always_set - part.may_read))
+        whole.then(Accesses(may_set=part.may_set - part.reads_first))
+    for part in parts:
+        whole.then(part)
+    return whole
+
+
+class Liveness:
+    """Computes :class:`Accesses`.  ``models``: the names that hold a ``torch.nn.Module``."""
+
+    def __init__(self, program: Program, models: Collection[str]) -> None:
+        self._program, self._models = program, models
+        self.functions: dict[Scope, Accesses] = {}  # those that were met so far
+        self._keys: set[tuple[Name, object]] = set()  # items that were set under a constant key
+        self._in_forward = False
+
+    def of_loop(self, loop: ast.For | ast.While, scope: Scope) -> Accesses:
+        """The accesses of one iteration."""
+        seen = Accesses()
+        if isinstance(loop, ast.For):
+            self._set(loop.target, scope, seen)
+        else:
+            self._read(loop.test, scope, seen)
+        self._block(loop.body, scope, seen)
+        return seen
+
+    def of_methods(self, names: Iterable[str], family: str | None = None) -> Accesses:
+        """The accesses of the methods with these names, in all classes or in one family."""
+        found = [one for name in names for one in self._program.functions.get(name, ())]
+        found = [one for one in found if one.is_method and family in (None, one.family)]
+        return unordered([self.of_function(one) for one in found])
+
+    def of_forward(self) -> Accesses:
+        """The accesses of a model's call.  What it writes in some steps only is usually a cache."""
+        if self._in_forward:
+            return Accesses()
+        self._in_forward = True
+        seen = self.of_methods(["forward"])
+        self._in_forward, seen.periodic, seen.written = False, set(), set()
+        return seen
+
+    def of_block(self, body: Iterable[ast.AST], scope: Scope) -> Accesses:
+        """The accesses of these statements of ``scope``."""
+        return self._block(body, scope, Accesses())
+
+    def of_function(self, scope: Scope) -> Accesses:
+        """The accesses of one call."""
+        if scope not in self.functions:
+            self.functions[scope], seen = Accesses(), Accesses()  # for recursive calls
+            self._block(scope.body, scope, seen)
+            self.functions[scope] = seen
+        return self.functions[scope]
+
+    # ---- statements
+
+    def _block(self, body: Iterable[ast.AST], scope: Scope, seen: Accesses) -> Accesses:
+        statements = list(body)
+        for number, node in enumerate(statements):
+            if isinstance(node, ast.If):
+                leaves = isinstance(node.body[-1], ast.Return | ast.Continue | ast.Break)
+                rest = statements[number + 1 :] if leaves else []
+                self._branch(node, rest, scope, seen)
+                if leaves:
+                    break
+            elif isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+                self._read(node.value, scope, seen)
+                for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                    self._set(target, scope, seen)
+            elif isinstance(node, ast.AugAssign):
+                self._read(node.target, scope, seen)
+                self._read(node.value, scope, seen)
+                seen.write(self._program.names(container(node.target), scope))
+            elif isinstance(node, ast.For | ast.comprehension):  # taken to run at least once
+                self._read(node.iter, scope, seen)
+                self._set(node.target, scope, seen)
+                self._block(node.body if isinstance(node, ast.For) else node.ifs, scope, seen)
+            elif isinstance(node, ast.withitem):
+                self._read(node.context_expr, scope, seen)
+                if node.optional_vars is not None:
+                    self._set(node.optional_vars, scope, seen)
+            elif isinstance(node, ast.expr):
+                self._read(node, scope, seen)
+            elif not isinstance(
+                node, ast.FunctionDef | ast.ClassDef | ast.ExceptHandler | ast.Delete
+            ):
+                self._block(ast.iter_child_nodes(node), scope, seen)
+        return seen
+
+    def _branch(self, node: ast.If, rest: list[ast.AST], scope: Scope, seen: Accesses) -> None:
+        """``rest``: the statements after it, if only its ``else`` gets to them."""
+        self._read(node.test, scope, seen)
+        taken = self._block(node.body, scope, Accesses())
+        other = self._block([*node.orelse, *rest], scope, Accesses())
+        if _is_setting(node.test):  # the code may be turned off
+            taken.written, taken.periodic = set(), set()
+            if not rest:
+                other.written, other.periodic = set(), set()
+        else:
+            taken.periodic, other.periodic = taken.written, other.written
+        either = Accesses(**{key: one | vars(other)[key] for key, one in vars(taken).items()})
+        either.always_set = other.always_set if rest else taken.always_set & other.always_set
+        either.always_advanced = taken.always_advanced & other.always_advanced
+        seen.then(either)
+
+    def _set(self, targets: ast.expr, scope: Scope, seen: Accesses) -> None:
+        for target, _ in paired(targets, None):
+            names = self._program.names(container(target), scope)
+            seen.write(names)
+            if isinstance(target, ast.Subscript):
+                self._read(target.slice, scope, seen)
+                if isinstance(target.slice, ast.Constant) and target.slice.value is not ...:
+                    self._keys.update((name, target.slice.value) for name in names)
+                    names = [(f"{home}[]", name) for home, name in names]
+                elif ast.unparse(target.slice) not in (":", "..."):
+                    continue
+            seen.always_set.update(names)
+            seen.may_set.update(names)
+
+    # ---- expressions
+
+    def _read(self, node: ast.AST, scope: Scope, seen: Accesses) -> None:
+        if isinstance(node, ast.Name | ast.Attribute):
+            names = self._program.names(node, scope)
+            self._use([(h, n) for h, n in names if (f"{h}[]", n) not in seen.may_set], seen)
+            for function in self._program.callees(node, scope, getters=True):
+                seen.then(self.of_function(function))  # a function runs also if it is passed on
+            if isinstance(node, ast.Attribute):
+                self._read(node.value, scope, seen)
+        elif isinstance(node, ast.Call):
+            self._call(node, scope, seen)
+        elif isinstance(node, ast.NamedExpr):
+            self._read(node.value, scope, seen)
+            self._set(node.target, scope, seen)
+        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+            parts = [node.key, node.value] if isinstance(node, ast.DictComp) else [node.elt]
+            self._block([*node.generators, *parts], scope, seen)
+        elif isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
+            names = self._program.names(node.value, scope)
+            self._use([name for name in names if (name, node.slice.value) not in self._keys], seen)
+            self._read(node.value, scope, seen)
+        elif isinstance(node, ast.Compare) and _compares_with_none(node):
+            if not isinstance(node.left, ast.Name | ast.Attribute):  # else it asks for no value
+                self._read(node.left, scope, seen)
+        else:
+            for child in ast.iter_child_nodes(node):
+                self._read(child, scope, seen)
+
+    def _use(self, names: list[Name], seen: Accesses) -> None:
+        seen.may_read.update(name for name in names if name not in seen.always_set)
+        seen.reads_first.update(name for name in names if name not in seen.may_set)
+
+    def _call(self, node: ast.Call, scope: Scope, seen: Accesses) -> None:
+        function, name = node.func, last_name(node.func)
+        outputs = [one.value for one in node.keywords if one.arg == "out"]
+        fills = name in _FILLS_FIRST_ARGUMENT or (name == "all_gather" and len(node.args) > 1)
+        outputs += node.args[:1] if fills else ()
+        arguments = [*node.args, *(one.value for one in node.keywords)]
+        self._block([one for one in arguments if one not in outputs], scope, seen)
+        for output in outputs:
+            self._set(output, scope, seen)
+        methods = [one for one in self._program.callees(function, scope) if one.is_method]
+        if isinstance(function, ast.Attribute) and name in _RESETS and not methods:
+            self._set(function.value, scope, seen)
+        self._read(function, scope, seen)
+        seen.then(unordered([self.of_function(one) for one in methods]))
+        if isinstance(function, ast.Attribute) and mutates(name):
+            seen.write(self._program.names(container(function.value), scope))
+        if attribute := named_attribute(node):
+            self._use(self._program.names(attribute, scope), seen)
+        if name == "next" and node.args:
+            seen.advanced.update(names := self._program.names(node.args[0], scope))
+            seen.always_advanced.update(names)
+        if name in self._models or is_self(function):
+            seen.then(self.of_forward())
+        else:
+            for family in self._program.made(function, scope):
+                seen.then(self.of_methods(["__call__"], family))
+
+
+def _compares_with_none(node: ast.Compare) -> bool:
+    other = node.comparators[0]
+    return isinstance(other, ast.Constant) and other.value is None
+
+
+def _is_setting(test: ast.expr) -> bool:
+    """Whether a condition looks like an option, which may be false for the whole run."""
+    if isinstance(test, ast.BoolOp):
+        return (any if isinstance(test.op, ast.And) else all)(map(_is_setting, test.values))
+    if isinstance(test, ast.UnaryOp):
+        return _is_setting(test.operand)
+    if isinstance(test, ast.Compare):
+        constant = isinstance(test.comparators[0], ast.Constant | ast.Tuple | ast.List)
+        return constant and (_compares_with_none(test) or _is_setting(test.left))
+    if isinstance(test, ast.Call):
+        return last_name(test.func) in ("hasattr", "getattr", "isinstance")
+    return isinstance(test, ast.Name | ast.Attribute) and not words(last_name(test)) & _NO_SETTING

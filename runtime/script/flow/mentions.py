@@ -1,0 +1,137 @@
+"""The names in all code that some names and objects may lead to, by bytecode and live values.
+
+Nothing is known of types: a name leads to whatever the objects found so far hold under it.  So the
+result errs towards too much, also across modules, decorators and stored functions.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from ftrain.runtime.extensions.checks.unsaved.values import own_classes
+from ftrain.runtime.script.objects import (
+    PARTS_MAX,
+    attributes,
+    class_members,
+    globals_of,
+    is_scripts,
+    items,
+)
+from ftrain.runtime.state.user.kept_objects import functions_of
+from ftrain.runtime.state.values.walker import is_atom, parts_of_code
+
+_VISITS_MAX = 200_000
+_ITEMS_MAX = 256  # of a container; a longer one holds data
+_NEVER_IN_A_STEP = {"__init__", "__post_init__", "__new__", "__init_subclass__", "__repr__"}
+_NEVER_IN_A_STEP |= {"__str__", "__getstate__", "__setstate__", "__reduce__", "__del__"}
+_NEVER_IN_A_STEP |= {"__eq__", "__hash__"}  # a dataclass's mention all of its fields
+_BY_STRING = {"getattr", "hasattr", "attrgetter", "methodcaller", "vars", "__dict__"}
+_CALLED_BY_TORCH = {"forward", "backward"}
+
+
+class Mentions:
+    """Follows the script's code, and that of these top-level ``packages``."""
+
+    def __init__(self, packages: Collection[str]) -> None:
+        self._packages = packages
+        self.names: set[str] = set()
+        self.functions: list[FunctionType] = []
+        self.complete = True
+        self._seen: dict[int, Any] = {}
+        self._unnamed: dict[str, list[Any]] = defaultdict(list)  # until code mentions the name
+        self._pending: list[Any] = []
+
+    def offer(self, values: Iterable[tuple[str, Any]]) -> None:
+        """Add values that count once their names are mentioned."""
+        for name, value in values:
+            if not is_atom(value):
+                (self._pending if name in self.names else self._unnamed[name]).append(value)
+
+    def follow(self, names: Iterable[str], values: Iterable[Any] = ()) -> None:
+        """Add all that these names and values lead to."""
+        self._mention(names)
+        self._pending += values
+        while self._pending and self.complete:
+            value = self._pending.pop()
+            if not is_atom(value) and id(value) not in self._seen:
+                self._seen[id(value)] = value
+                self._visit(value)
+            self.complete = len(self._seen) < _VISITS_MAX
+
+    def _mention(self, names: Iterable[str]) -> None:
+        for name in set(names) - self.names:
+            self.names.add(name)
+            self._pending += self._unnamed.pop(name, ())
+
+    def _visit(self, value: Any) -> None:
+        kind = type(value)
+        if kind is FunctionType:
+            self._function(value)
+        elif kind is MethodType or issubclass(kind, partial):
+            self._pending += parts_of_code(value).values()
+        elif issubclass(kind, type):
+            self._class(value)
+        elif issubclass(kind, ModuleType):
+            self._globals(globals_of(value))
+        elif functions := functions_of(value):
+            self._pending += functions
+        else:
+            held = attributes(value, PARTS_MAX)
+            self.offer(held.items())
+            self._pending += (kind, held.get("__wrapped__"), *items(value, _ITEMS_MAX)[1])
+
+    def _class(self, kind: type) -> None:
+        for base in own_classes(kind):
+            for name, member in class_members(base).items():
+                is_implicit = name.startswith("__") or name in _CALLED_BY_TORCH
+                if is_implicit and name not in _NEVER_IN_A_STEP:
+                    self._pending.append(member)
+                elif not is_implicit:
+                    self.offer([(name, member)])
+
+    def _globals(self, variables: Mapping[str, Any]) -> None:
+        if id(variables) not in self._seen and self._follows(variables):
+            self._seen[id(variables)] = variables
+            self.offer(list(variables.items()))
+
+    def _follows(self, variables: Mapping[str, Any]) -> bool:
+        module = str(variables.get("__name__"))
+        return module.partition(".")[0] in self._packages or is_scripts(module)
+
+    def _function(self, function: FunctionType) -> None:
+        for cell in function.__closure__ or ():  # a framework's decorator leads to what it wraps
+            with suppress(ValueError):  # not assigned yet
+                self._pending.append(cell.cell_contents)
+        if not self._follows(function.__globals__):
+            return
+        self.functions.append(function)
+        self._pending += (*(function.__defaults__ or ()), function.__kwdefaults__)
+        self._globals(function.__globals__)
+        names = set(names_in(function.__code__))
+        self._mention(names)
+        self._pending += _imported(names, str(function.__globals__.get("__package__")))
+
+
+def names_in(code: CodeType) -> Iterator[str]:
+    """The globals and attributes that code mentions, and strings that may be for ``getattr``."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from names_in(constant)
+        elif not _BY_STRING.isdisjoint(code.co_names):
+            parts = constant if isinstance(constant, tuple | frozenset) else [constant]
+            yield from (one for one in parts if isinstance(one, str) and one.isidentifier())
+
+
+def _imported(names: Iterable[str], package: str) -> Iterator[Any]:
+    """The modules that a function with these names may import, also by a relative name."""
+    parts = package.split(".")
+    prefixes = ["".join(f"{one}." for one in parts[:count]) for count in range(len(parts) + 1)]
+    yield sys.modules.get(package)
+    yield from (sys.modules.get(prefix + name) for name in names for prefix in prefixes)

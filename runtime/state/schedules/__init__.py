@@ -1,0 +1,10 @@
+"""Hyperparameters and learning-rate schedules, which may differ from those of the saved run.
+
+- ``hyperparameters.py``: finds the hyperparameters that the user has edited between launches.
+- ``curves.py``: what identifies a schedule, and its value at a step.
+- ``stretching.py``: after a resize, moves a scheduler to the same share of its new length.
+"""
+
+from ftrain._compat import moved_names
+
+__getattr__ = moved_names(__name__)

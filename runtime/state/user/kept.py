@@ -1,0 +1,358 @@
+""":func:`keep`: variables and attributes that are saved with every step, wherever they live."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
+from functools import partial, reduce
+from types import FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.value_types import set_attributes
+from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
+from ftrain.runtime.state.random_state import generator_digest, is_generator
+from ftrain.runtime.state.user.held_values import HeldValue
+from ftrain.runtime.state.user.kept_instances import Instance, Instances, Numbering, Reference
+from ftrain.runtime.state.user.kept_objects import (
+    can_store,
+    has_state,
+    is_kept_in_parts,
+    is_set_by_class,
+    kept_parts,
+)
+
+_MISSING = object()
+_STATE, _PARTS = "state_dict()", "vars()"  # the only key of a dict that stands for an object
+_NUMBERINGS = "#"  # the key of an entry that is no value
+_OF_OBJECT = re.compile(r"(.*)#(\d+)\.(.*)")
+
+
+def keep(owner: Any, /, *attributes: str) -> None:
+    """Save variables or attributes with every step, and set them again after a restart.
+
+    ::
+
+        ftrain.keep(lambda: (upcoming, updates))  # local or global variables
+        ftrain.keep(trainer, "_buffered_inputs", "_step")  # attributes of any object
+
+    Call it on every rank before the training loop, before or after creating the Session, or at the
+    start of each epoch for an object of that epoch.  The values may be anything that
+    :attr:`Session.state` takes, or have ``state_dict`` and ``load_state_dict``.  Of any other
+    object, the attributes are saved.  Each rank saves its own.  Objects of one class are told apart
+    by the order of these calls.
+
+    Raises:
+        SessionError: the arguments have neither form, or name something that does not exist.
+    """
+    if attributes:
+        KEPT.add_attributes(owner, attributes)
+    elif isinstance(owner, FunctionType) and (owner.__closure__ or owner.__code__.co_names):
+        KEPT.add_variables(owner)
+    else:
+        raise SessionError(
+            "ftrain.keep() needs variables in a lambda, as in ftrain.keep(lambda: (best, count)), "
+            'or an object and names of its attributes, as in ftrain.keep(self, "count")'
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """Accessors of a kept value; if unset, ``get`` raises AttributeError/KeyError/ValueError."""
+
+    name: tuple[object, str]  # as in :attr:`Kept.names`
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
+class Kept:
+    """What :func:`keep` was given in this process, until its Session is closed."""
+
+    def __init__(self) -> None:
+        # With the id of an object, or with a scope.  Not those whose value is kept in parts.
+        self.names: set[tuple[object, str]] = set()
+        self.before_start: Callable[[], None] = lambda: None  # may keep further values
+        self.device: torch.device | None = None
+        self.reenters = True  # the start of the restored epoch runs a second time
+        self.in_step: Callable[[], bool] = lambda: False
+        self.set_up_digests: dict[str, int] = {}  # of kept generators, before any restore
+        self._variables: dict[str, Place] = {}
+        self._cells: dict[str, Reference] = {}  # of local variables that were kept during training
+        self._objects: dict[str, Instances] = defaultdict(Instances)  # by the name of their class
+        self._restored: dict[str, Any] = {}  # until the loop has started and a place has taken it
+        self._loaded: dict[str, Any] = {}  # all of it, until the first batch
+        self._started = False
+        self._batches = 0  # since the newest restore
+
+    def add_attributes(self, owner: Any, names: tuple[str, ...], *, exist: bool = True) -> None:
+        """Keep attributes of ``owner``; unless they ``exist``, training creates them."""
+        kind = owner.__name__ if isinstance(owner, ModuleType) else type(owner).__qualname__
+        for name in names:
+            if not (
+                isinstance(name, str)
+                and (hasattr(owner, name) or not exist or is_set_by_class(type(owner), name))
+            ):
+                raise SessionError(
+                    f"ftrain.keep(): this {kind} has no attribute {name!r}: pass the attribute's "
+                    "name, after its first value was set"
+                )
+        self._drop_unused()
+        batch = self._batches if self._started else None
+        instance = self._objects[kind].add(owner, batch, in_step=self.in_step())
+        instance.names += (name for name in names if name not in instance.names)
+        for one in {instance, *self._match(kind)}:
+            for key, place in _places_of(kind, one):
+                self._add(key, place)
+
+    def add_variables(self, function: FunctionType) -> None:
+        """Keep the variables that ``function`` refers to.  It is never called."""
+        code, found, module = function.__code__, function.__globals__, str(function.__module__)
+        for name in code.co_names:
+            if name not in found:
+                raise SessionError(
+                    f"ftrain.keep(): there is no variable {name!r}: list only variables in the "
+                    'lambda, after their first assignment; for an attribute use keep(obj, "name")'
+                )
+        for name in code.co_names:
+            self.add_global(module, found, name)
+        for name in code.co_freevars:
+            self.add_closure(function, name)
+
+    def add_global(self, module: str, variables: dict[str, Any], name: str) -> None:
+        """Keep one of a module's global ``variables``."""
+        access = partial(variables.__getitem__, name), partial(variables.__setitem__, name)
+        self.add_variable(f"{module}:{name}", Place((module, name), *access))
+
+    def add_closure(self, function: FunctionType, name: str) -> None:
+        """Keep a variable of the function around ``function``."""
+        code = function.__code__
+        scope = f"{function.__module__}:{code.co_qualname.rpartition('.<locals>.')[0]}"
+        key, cell = f"{scope}.{name}", (function.__closure__ or ())[code.co_freevars.index(name)]
+        holder: Callable[[], Any] = partial(lambda one: one, cell)
+        if self._started:  # it ends with the function's call, as one epoch's sum does
+            holder = self._cells[key] = Reference(cell)
+        self.add_variable(key, _attribute((scope, name), holder, "cell_contents"))
+
+    def add_variable(self, key: str, place: Place) -> None:
+        """Keep a variable under ``key``."""
+        self._variables[key] = place
+        self._add(key, place)
+
+    def has_restored(self, owner: Any, name: str) -> bool:
+        """Whether a restored value waits for this attribute of an object of ``owner``'s class."""
+        found = filter(None, map(_OF_OBJECT.fullmatch, self._restored))
+        return any((one[1], one[3]) == (type(owner).__qualname__, name) for one in found)
+
+    def held(self, *, arrays: bool = True) -> list[int]:
+        """The ids of the live values that are saved whole.  A restore replaces ``arrays``."""
+        values = (one for one in map(_value, self._places().values()) if not is_kept_in_parts(one))
+        return [
+            id(v) for v in values if arrays or not issubclass(type(v), torch.Tensor | np.ndarray)
+        ]
+
+    def values(self) -> dict[str, Any]:
+        """The live values, by their keys in :meth:`state`."""
+        return {key: _value(place) for key, place in self._places().items()}
+
+    def in_parts(self) -> set[tuple[object, str]]:
+        """The keys, as in :attr:`names`, of values kept in parts and their saved attributes."""
+        found: set[tuple[object, str]] = set()
+        for place in self._places().values():
+            if is_kept_in_parts(value := _value(place)):
+                found |= {place.name, *((id(of), name) for _, of, name, _ in kept_parts(value))}
+        return found
+
+    def state(self) -> dict[str, Any]:
+        """The live values, and restored ones that the script has not asked for yet."""
+        values = dict(self._restored)
+        for key, place in self._places().items():
+            if (value := _value(place)) is _MISSING:
+                continue
+            if has_state(type(value)):
+                value = {_STATE: value.state_dict()}
+            elif is_kept_in_parts(value):
+                parts = {path: part for path, _, _, part in kept_parts(value)}
+                value = {_PARTS: parts} if parts else value  # else the encoder says what it is
+            values[key] = value
+        numberings = {k: asdict(one.numbering) for k, one in self._objects.items() if one.numbering}
+        return values | {_NUMBERINGS: json.dumps(numberings)} if numberings else values
+
+    def load(self, values: Mapping[str, Any], device: torch.device) -> None:
+        """Set the values now, and again at :meth:`start`: set-up code may still assign them."""
+        self._loaded, self.device, self._batches = dict(values), device, 0
+        numberings = json.loads(self._loaded.pop(_NUMBERINGS, "{}"))
+        numbers: dict[str, set[int]] = defaultdict(set)
+        for found in filter(None, map(_OF_OBJECT.fullmatch, self._loaded)):
+            numbers[found[1]].add(int(found[2]))
+        self._drop_unused()
+        for kind in {*numbers, *numberings, *self._objects}:
+            numbering = Numbering(**numberings[kind]) if kind in numberings else None
+            self._objects[kind].load(numbers[kind], numbering)
+            self._match(kind)
+        self._set_all(self._loaded)
+
+    def start(self, *, resumed: bool) -> str:
+        """The training loop begins; returns a warning about values that the run did not save."""
+        self.before_start()
+        resumed, self._started = resumed and not self._started, True  # else it is in place
+        replaced = {o.id for of in self._objects.values() for o in of.live if of.was_replaced(o)}
+        lacking = [
+            place.name[1]
+            for key, place in self._places().items()
+            if resumed and key not in self._restored and _value(place) is not _MISSING
+            if place.name[0] not in replaced
+        ]
+        self._set_all(self._restored)
+        NOTES.extend(Note(Severity.UNKNOWN, name) for name in lacking)
+        if not lacking:
+            return ""
+        return (
+            f"the resumed run did not save {', '.join(lacking)}, which therefore start from their "
+            "initial values: for the results of an undisturbed run, use a new run directory"
+        )
+
+    def before_batch(self) -> None:
+        """Count a batch.  The first after a restore ends the matching of kept objects."""
+        self._batches += 1
+        if self._batches > 1:
+            return
+        for kind, instances in self._objects.items():
+            obsolete, in_doubt = instances.end_matching(reenters=self.reenters)
+            prefixes = tuple(f"{kind}#{number}." for number in obsolete)
+            self._restored = {k: v for k, v in self._restored.items() if not k.startswith(prefixes)}
+            NOTES.extend([Note(Severity.UNKNOWN, f"the kept {kind}")] * in_doubt)
+        self._loaded = {}
+
+    def remember(self, undo: ExitStack, device: torch.device) -> None:
+        """Have ``undo`` bring the present values back."""
+        values = decode_tree(encode_tree(self.state()), device)
+        values.pop(_NUMBERINGS, None)
+        self.device = device
+        undo.callback(self._set_all, values)
+
+    def put_back(
+        self, saved: Mapping[str, Any], device: torch.device, chosen: Callable[..., bool]
+    ) -> None:
+        """Take from an earlier :meth:`state` the values for which ``chosen`` holds.  It gets the
+        live value, and its saved form then and now."""
+        self.device, now = device, self.state()
+        for key, place in self._places().items():
+            if key in saved and chosen(_value(place), saved[key], now.get(key)):
+                self._restored[key] = saved[key]
+                self._set(key, place)
+
+    def clear(self) -> None:
+        """Forget all kept values, when the Session is closed."""
+        vars(self).update(vars(Kept()))
+
+    def _places(self) -> dict[str, Place]:
+        self._drop_unused()
+        places = dict(self._variables)
+        for kind, instances in self._objects.items():
+            places.update(pair for one in instances.live for pair in _places_of(kind, one))
+        # One may have had no value when it was kept.
+        self.names -= {one.name for one in places.values() if is_kept_in_parts(_value(one))}
+        return places
+
+    def _drop_unused(self) -> None:
+        for instances in self._objects.values():
+            self.names -= {(one.id, name) for one in instances.drop_unused() for name in one.names}
+        for key in [key for key, cell in self._cells.items() if cell() is None]:
+            del self._cells[key], self._variables[key]
+
+    def _match(self, kind: str) -> list[Instance]:
+        """Returns the objects that now stand for another saved one."""
+        instances = self._objects[kind]
+        if self._batches:
+            return []
+        live = instances.live
+        renumbered = instances.match([o for o in live if self.reenters or o.position is not None])
+        prefixes = tuple(f"{kind}#{one.number}." for one in renumbered)
+        self._restored |= {k: v for k, v in self._loaded.items() if k.startswith(prefixes)}
+        return renumbered
+
+    def _add(self, key: str, place: Place) -> None:
+        if not self._started and is_generator(value := _value(place)):
+            self.set_up_digests.setdefault(key, generator_digest(value))
+        if not is_kept_in_parts(_value(place)):
+            self.names.add(place.name)
+        self._set(key, place)
+
+    def _set_all(self, values: Mapping[str, Any]) -> None:
+        self._restored = dict(values)
+        for key, place in self._places().items():
+            self._set(key, place)
+
+    def _set(self, key: str, place: Place) -> None:
+        if key not in self._restored:
+            return
+        saved = decode_tree(encode_tree(self._restored[key]), self.device)  # a copy
+        live, form = _value(place), list(saved) if type(saved) is dict else []
+        if form == [_STATE] and has_state(type(live)):
+            live.load_state_dict(saved[_STATE])
+        elif form == [_PARTS] and is_kept_in_parts(live):
+            _set_parts(key, live, saved[_PARTS], complete=self._started)
+        elif form not in ([_STATE], [_PARTS]):
+            if (filled := _filled(live, saved)) is not live:
+                place.set(filled)
+        elif self._started:
+            raise StateError(
+                f"ftrain.keep(): {key} was saved through its {form[0]}, and is now a "
+                f"{type(live).__name__}: create that object before the training loop"
+            )
+        if self._started:
+            del self._restored[key]
+
+
+KEPT = Kept()
+
+
+def _attribute(name: tuple[object, str], holder: Callable[[], Any], attribute: str) -> Place:
+    return Place(
+        name, lambda: getattr(holder(), attribute), lambda new: setattr(holder(), attribute, new)
+    )
+
+
+def _places_of(kind: str, one: Instance) -> Iterator[tuple[str, Place]]:
+    for name in one.names:
+        yield f"{kind}#{one.number}.{name}", _attribute((one.id, name), one.reference, name)
+
+
+def _value(place: Place) -> Any:
+    with suppress(AttributeError, KeyError, ValueError):
+        return place.get()
+    return _MISSING
+
+
+def _filled(live: Any, saved: Any) -> Any:
+    if isinstance(live, torch.Tensor | np.ndarray):  # it may be a view of the dataset
+        return saved
+    return HeldValue(live, deep=False).refill(live, saved)
+
+
+def _set_parts(key: str, value: Any, saved: Mapping[str, Any], *, complete: bool) -> None:
+    """Restore an object's saved attributes.  With ``complete``, a missing holder is an error."""
+    for path, part in saved.items():
+        *through, name = path.split(".")
+        if (holder := reduce(lambda one, step: getattr(one, step, None), through, value)) is None:
+            if complete:
+                raise StateError(
+                    f"ftrain.keep(): {key} was saved with {path}, and now has no "
+                    f"{'.'.join(through)}: create that object before the training loop"
+                )
+            continue
+        live = getattr(holder, name, _MISSING)
+        if can_store(live) and encode_tree(live) == encode_tree(part):
+            continue  # it may share its tensors with a model
+        if isinstance(holder, type):
+            setattr(holder, name, _filled(live, part))
+        else:
+            set_attributes(holder, {name: _filled(live, part)})

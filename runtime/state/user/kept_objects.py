@@ -1,0 +1,131 @@
+"""What ``ftrain.keep`` can store, and which attributes it saves of an object that it can't."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from enum import Enum
+from functools import cached_property, partialmethod
+from types import CodeType, FunctionType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftrain.checkpoint.formats.value_types import class_kind, take_apart
+from ftrain.runtime.script.objects import (
+    CONTAINERS,
+    attributes,
+    class_members,
+    classes,
+    defines,
+    is_outside_site_packages,
+    items,
+    module_of,
+)
+
+_SIMPLE = (int, float, complex, str, bytes, np.generic, np.ndarray, torch.Tensor, Enum, torch.dtype)
+_BUILT_IN = (*_SIMPLE, *CONTAINERS, type, FunctionType)
+_NOT_PLAIN = {"ftrain", "torch", "numpy", *sys.stdlib_module_names}
+_DEPTH_MAX = 3
+_ITEMS_MAX = 16  # that stand for all of a container
+
+
+def has_state(kind: type) -> bool:
+    """Whether it has ``state_dict`` and ``load_state_dict``."""
+    return defines(kind, "state_dict") and defines(kind, "load_state_dict")
+
+
+def can_store(value: Any, depth: int = 0) -> bool:
+    """Whether a snapshot can hold it as it is.  It looks only at the first items of a container."""
+    kind = type(value)
+    if value is None or issubclass(kind, _SIMPLE):
+        return not (issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf)
+    if issubclass(kind, CONTAINERS):
+        inside = items(value, _ITEMS_MAX)[1]
+    elif _is_record(kind):
+        inside = list(attributes(value).values())
+    else:
+        return not is_outside_site_packages(module_of(kind)) and take_apart(value) is not None
+    return depth > _DEPTH_MAX or all(can_store(one, depth + 1) for one in inside)
+
+
+def can_keep(value: Any) -> bool:
+    """Whether ``ftrain.keep`` saves it, or at least some of its attributes."""
+    if has_state(type(value)) or can_store(value):
+        return True
+    return is_kept_in_parts(value) and any(kept_parts(value))
+
+
+def is_kept_in_parts(value: object) -> bool:
+    """Whether it is a class, a function, or an object for which a snapshot has no type."""
+    kind = type(value)
+    if issubclass(kind, _BUILT_IN):
+        return issubclass(kind, type | FunctionType)
+    if _package(kind) in _NOT_PLAIN:
+        return False
+    is_dataclass = defines(kind, "__dataclass_fields__") and bool(class_kind(kind))
+    return not (is_dataclass or has_state(kind) or defines(kind, "__next__"))
+
+
+def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
+    """Yield dotted path, holder, name and value for each storable attribute of ``value``, and of
+    the objects of its own package that it holds."""
+    pending, seen = [("", value)], {id(value)}
+    for path, holder in pending:
+        is_class = issubclass(type(holder), type)
+        for name, part in list((class_members(holder) if is_class else attributes(holder)).items()):
+            kind = type(part)
+            if name.startswith("__") or id(part) in seen or issubclass(kind, type | FunctionType):
+                continue
+            if not (_is_record(kind) or is_kept_in_parts(part)):
+                yield from [(path + name, holder, name, part)] * can_store(part)
+            elif _package(kind) == _package(type(value)) and path.count(".") < _DEPTH_MAX:
+                seen.add(id(part))
+                pending.append((f"{path}{name}.", part))
+
+
+def is_set_by_class(kind: type, name: str) -> bool:
+    """Whether one of its methods or properties assigns an attribute of that name."""
+    members = (member for base in classes(kind) for member in class_members(base).values())
+    codes = (code for member in members for code in _codes(member))
+    operations = (op for one in codes if name in one.co_names for op in dis.get_instructions(one))
+    return any(one.opname == "STORE_ATTR" and one.argval == name for one in operations)
+
+
+def functions_of(member: Any) -> list[FunctionType]:
+    """The functions behind a member of a class, also those that a decorator has wrapped."""
+    kind = type(member)
+    found = [member]
+    if issubclass(kind, property):
+        found = [member.fget, member.fset]
+    elif issubclass(kind, staticmethod | classmethod):
+        found = [member.__func__]
+    elif issubclass(kind, cached_property | partialmethod):
+        found = [member.func]
+    for one in found:
+        inner = vars(one).get("__wrapped__") if type(one) is FunctionType else None
+        found += [inner] * (inner is not None and all(inner is not seen for seen in found))
+    return [one for one in found if type(one) is FunctionType]
+
+
+def code_in(code: CodeType) -> Iterator[CodeType]:
+    """``code``, and that of the functions, classes and comprehensions inside it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from code_in(constant)
+
+
+def _codes(member: Any) -> list[CodeType]:
+    return [code for one in functions_of(member) for code in code_in(one.__code__)]
+
+
+def _is_record(kind: type) -> bool:
+    return kind is SimpleNamespace or kind is Namespace or defines(kind, "__dataclass_fields__")
+
+
+def _package(kind: type) -> str:
+    return module_of(kind).partition(".")[0]
