@@ -1,12 +1,12 @@
 """The code that runs inside a rank: the ``Session``, and all that it saves, restores and checks.
 
 Read ``session.py`` first, then ``step/lifecycle.py``.  Scripts call ``session.py``, ``dcp.py`` and
-``deepspeed.py``, and the launcher calls ``entry.py``.  The rest is in five layers, and each imports
+``deepspeed.py``, and the launcher calls ``entry.py``.  The rest is in six layers, and each imports
 only those below it.  An integration creates a Session for its trainer, as a script would, so
 ``session.py`` stands below the integrations and finds a framework's unwrappers only through
 ``adapters.py``.  The files and subfolders of each folder import each other without a cycle, also
 inside functions.  ``tests/project/test_tidy.py`` enforces this, and ``tests/runtime/`` has the
-same five folders.
+same six folders.
 
 Modules:
 
@@ -24,6 +24,7 @@ Layers, from the top down:
 - ``step/``: the step lifecycle, generations, saving, restoring and rolling back.
 - ``state/``: what is saved and how it is sharded; the data position.
 - ``base/``: patches, process groups, and the link to the launcher.
+- ``script/``: reads the user's script: its frames, bytecode, source and live objects.
 """
 
 from ftrain._compat import moved_names

@@ -6,10 +6,8 @@ import contextlib
 import os
 import sys
 import time
-import traceback
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from types import CodeType
 from typing import Any, NoReturn, Self
 
 import torch
@@ -36,7 +34,8 @@ from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
 from ftrain.runtime.extensions.pipeline.stage import find_stage
 from ftrain.runtime.extensions.replicas.identity import assign_data, group_of
 from ftrain.runtime.extensions.replicas.place import rates_of
-from ftrain.runtime.script.loop import LoopExits
+from ftrain.runtime.script.frames import callers, function_name
+from ftrain.runtime.script.loop import LoopExits, Place, function_of, loop_head
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.data.notices import stream_notice
 from ftrain.runtime.state.data.position import open_data
@@ -50,7 +49,7 @@ from ftrain.runtime.step.batch import Batch
 from ftrain.runtime.step.epochs import EpochLoop
 from ftrain.runtime.step.generation import note, unsaved
 from ftrain.runtime.step.lifecycle import StepLifecycle
-from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head, passes_through
+from ftrain.runtime.step.loop_end import LoopEnd, passes_through
 from ftrain.runtime.step.shared_steps import SharedSteps
 from ftrain.runtime.step.skipped.dry_runs import unfinished
 from ftrain.runtime.step.status import Stage
@@ -187,7 +186,7 @@ class Session:
         self._epochs: EpochLoop | None = None  # while epochs() is running
         self._at_end_step: object = None  # _fingerprint() then
         self._end = LoopEnd(self._lifecycle)
-        self._own_loop: CodeType | None = None  # the function that calls begin_step()
+        self._own_loop: Place | None = None  # the function that calls begin_step()
         _remember(self, directory)
         _note_start(environment, self._run)
 
@@ -274,7 +273,7 @@ class Session:
         complete, or if the run has :attr:`stopped`.
         """
         self._check_manual_call("begin_step")
-        self._own_loop = self._own_loop or sys._getframe(1).f_code
+        self._own_loop = self._own_loop or function_of(sys._getframe(1))
         if self._batches is not None and self._batches.resume():
             return True
         self._check_no_open_step("begin_step")
@@ -507,7 +506,7 @@ class Session:
             self._end.step_began()
         return began
 
-    def _left_shared_steps(self, head: Place) -> None:
+    def _left_shared_steps(self, head: Place | None) -> None:
         """A ``for`` loop over the steps was left, and another one may still continue them."""
         if self._iterating and self._epochs is not None:
             self._epochs.steps_left(head)
@@ -726,7 +725,7 @@ def _refuse_second_session(environment: RankEnvironment, *, is_trainer: bool) ->
 
 def refuse_batch_size_search() -> None:
     """Training is about to start again: raise SessionError if Accelerate's search is the cause."""
-    names = (frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe()))
+    names = map(function_name, callers())
     if "find_executable_batch_size.<locals>.decorator" in names:
         raise SessionError(
             "Accelerate's find_executable_batch_size is not supported: it starts training again "
@@ -760,8 +759,7 @@ def script_ended(error: SystemExit | None) -> None:
     session = _session() if _session is not None else None
     if session is None:
         return
-    own_loop = session._own_loop and (session._own_loop, -1)
-    if session._end.script_done(error, in_loop=passes_through(error, own_loop)):
+    if session._end.script_done(error, in_loop=passes_through(error, session._own_loop)):
         session._lifecycle.leave()
 
 

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import dis
 import functools
-import inspect
-import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from types import FrameType
 from typing import ParamSpec, TypeVar
 
+from ftrain._compat import moved_names
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.runtime.base.transient_errors import Raised, is_transient
+from ftrain.runtime.script.frames import local_variables
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -47,27 +45,6 @@ def recorded(function: Callable[_P, _R]) -> Callable[_P, _R]:
             raise
 
     return call
-
-
-def left_by_break() -> bool:
-    """In a generator that is being closed: whether a ``break`` or ``return`` has ended its loop.
-
-    Python closes it in the same way for an exception, which it can't see.  So this looks at the
-    instruction that has dropped it, behind other generators that wrap it.  If in doubt: False.
-    """
-    if (frame := loop_frame()) is None:
-        return False
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
-
-
-def loop_frame() -> FrameType | None:
-    """Called for a generator: the frame with the loop over it, behind generators that wrap it."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and not frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    return frame
 
 
 def cuda_error(error: BaseException) -> BaseException | None:
@@ -157,7 +134,10 @@ def _kept_by_click(ended: SystemExit) -> BaseException | None:
     """Click 8.5 exits after its ``except`` block, and keeps only the error's ``show`` method."""
     for frame, _ in traceback.walk_tb(ended.__traceback__):
         if frame.f_globals.get("__name__") == "click.core":
-            error = getattr(frame.f_locals.get("report"), "__self__", None)
+            error = getattr(local_variables(frame).get("report"), "__self__", None)
             if isinstance(error, BaseException):
                 return error
     return None
+
+
+__getattr__ = moved_names(__name__)

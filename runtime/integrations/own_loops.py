@@ -18,7 +18,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.base.notices import notice
-from ftrain.runtime.state.user.kept_objects import code_in
+from ftrain.runtime.script.bytecode import code_in
 
 # An object, and the methods through which its framework gets to the loop, outermost first.
 Route = tuple[object, Sequence[str]]

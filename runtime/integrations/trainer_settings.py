@@ -20,7 +20,7 @@ from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.integrations.lightning_state import callbacks_of
 from ftrain.runtime.script.flow.program import words
 from ftrain.runtime.script.guesses import COMPARED_APART
-from ftrain.runtime.script.objects import is_scripts
+from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.state.data.dataset_summary import summarize_datasets
 
 # Words in the names of callbacks that only log or save.

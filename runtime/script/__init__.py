@@ -1,11 +1,33 @@
 """Reads the user's script: its frames, bytecode, source and live objects.
 
-- ``loop.py``: finds ``break``, ``return`` and ``sys.exit(0)`` in the loop's source.
-- ``exit_conditions.py``: evaluates the ``if`` statements around those exits.
-- ``temporaries.py``: finds variables that the loop's body always assigns before it reads them.
-- ``syntax.py``: a fast walk through syntax trees.
-- ``flow/``: which values reach what.
+No other part of ftrain does that, apart from capturing stacks, and this package imports nothing
+else of ``runtime/``.  It runs none of the script's code.  The first six modules import no torch.
+
+The running program, whose form depends on the Python version:
+
+- ``modules.py``: which Python modules are the script's own.
+- ``frames.py``: the script's frames on the stack, and their variables.
+- ``bytecode.py``: everything that is read from bytecode.
+- ``source.py``: the parser, and an index of a file's names.
+- ``syntax.py``: small questions about syntax trees.
+
+The training loop:
+
+- ``loop.py``: finds the loop and its exits, and why the script has left it.
+- ``exit_conditions.py``: the ``if`` statements around those exits.
+- ``expressions.py``: computes such a condition from plain values.
+- ``temporaries.py``: the variables that the loop's body always assigns before it reads them.
+- ``flow/``: which values and calls reach the training.
+
+Live values:
+
 - ``objects.py``: looks into objects and classes without calling their properties or methods.
+- ``functions.py``: looks into functions: their closures, defaults and globals.
+- ``plain_values.py``: reads ``a.b`` and ``a[b]`` where that needs no property or operator.
 - ``budget.py``: limits how much is read in all, by a count that is equal in every process.
+- ``look.py``: the script's variables and attributes at one step boundary.
+
+Names:
+
 - ``guesses.py``: word lists and name patterns.
 """

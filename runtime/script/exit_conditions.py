@@ -1,134 +1,142 @@
-"""Evaluates the ``if`` statements around the exits of a script's loop.
+"""Finds the ``if`` statements around the exits of the script's loop, and whether they are true.
 
-The conditions come from the running script's own source, never from saved state.  Only those
-without calls are evaluated, so that this has no effect on the script.
+A saved condition is only compared with those in the running script's source, and never evaluated
+itself.  Evaluating runs none of the script's code (``expressions.py``).
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
-from types import FrameType
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
 
+from ftrain.runtime.script.expressions import Evaluator
+from ftrain.runtime.script.frames import visible_variables
 from ftrain.runtime.script.loop import LoopExits, exits_in
-from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.user.loop_variables import local_variables
+from ftrain.runtime.script.syntax import assigned_variables, assignments_in, is_store, nodes_in
 
 _EXIT_STATEMENTS = (ast.Break, ast.Return, ast.Raise, ast.Expr)
-_IMPURE = (ast.Call, ast.NamedExpr, ast.Await, ast.Yield, ast.YieldFrom)
+_RUNS_CODE = (ast.Call, ast.NamedExpr, ast.Await, ast.Yield, ast.YieldFrom)
 
 
 class Exit(NamedTuple):
-    """An exit from a loop, which only ``if`` statements guard."""
+    """An exit from a loop that has only ``if`` statements around it.
+
+    Attributes:
+        test: the conditions of those statements, joined with ``and``.  None if they have a call,
+            or if a ``continue`` may skip them.
+        names: the variables that the conditions read.
+        leaves_trace: whether the code after the loop can tell that this exit was taken, by a
+            variable that is set beside it, or by the loop's ``else`` clause.
+    """
 
     line: int
-    condition: str  # "" if it can't be evaluated
-    names: frozenset[str]  # that the condition reads
+    test: ast.expr | None
+    names: frozenset[str]
     is_break: bool
-    leaves_trace: bool  # the code after the loop can tell, by a flag or an ``else`` clause
+    leaves_trace: bool
+
+    @property
+    def condition(self) -> str:
+        """The text of :attr:`test`, as a snapshot stores it; "" if there is none."""
+        return "" if self.test is None else ast.unparse(self.test)
 
 
 def exit_taken(exits: LoopExits) -> Exit | None:
-    """The exit that the loop is at now."""
-    if exits.source is None or (frame := exits.frame()) is None:
+    """The exit at which the loop is now."""
+    frame = exits.frame()
+    if exits.source is None or frame is None:
         return None
-    return next((one for one in _exits_of(exits.source) if one.line == frame.f_lineno), None)
+    at_line = (way_out for way_out in _exits_of(exits.source) if way_out.line == frame.f_lineno)
+    return next(at_line, None)
 
 
 def exit_ahead(exits: LoopExits) -> Exit | None:
     """An exit further down in the loop's body that is certain to be taken."""
-    loop = exits.source
-    if loop is None or (frame := exits.frame()) is None:
+    frame = exits.frame()
+    if exits.source is None or frame is None:
         return None
-    stores = (one for one in _stores(loop) if one.lineno > frame.f_lineno)
-    changing = {one.id for one in stores}
-    variables = _variables(frame)
-    for one in _exits_of(loop):
-        is_known = one.line > frame.f_lineno and one.names.isdisjoint(changing)
-        if is_known and _evaluate(one, variables):
-            return one
+    line = frame.f_lineno
+    still_to_change = {name.id for name in assignments_in([exits.source]) if name.lineno > line}
+    evaluator = Evaluator(visible_variables(frame))
+    for way_out in _exits_of(exits.source):
+        is_known = way_out.line > line and way_out.names.isdisjoint(still_to_change)
+        if is_known and way_out.test is not None and evaluator.holds(way_out.test):
+            return way_out
     return None
 
 
-def still_holds(exits: LoopExits, condition: str, numbers: Mapping[str, int]) -> bool | None:
-    """Before the first step: whether ``condition`` holds with the last step's :func:`indices`.
+def still_holds(
+    exits: LoopExits, condition: str, last_indices: Mapping[str, int], kept: Collection[str] = ()
+) -> bool | None:
+    """Whether a restored run would have taken its exit with the script's present values too.
 
-    None: unknown, because it reads a value that only a step computes.  It may be in an inner loop.
+    Call it before the first step.  The exit may be in an inner loop.
+
+    Args:
+        condition: the saved :attr:`Exit.condition`.
+        last_indices: the saved :func:`indices`.
+        kept: the names of the variables that the restore has set.
+
+    Returns:
+        None if that is unknown, as when the condition reads a value that only a step computes.
     """
     outer = exits.source
-    if not condition or outer is None or (frame := exits.frame()) is None:
+    frame = exits.frame()
+    if not condition or outer is None or frame is None:
         return None
-    variables = _variables(frame) | dict(numbers)
-    counters = [node.target for node in ast.walk(outer) if isinstance(node, ast.AugAssign)]
-    unknown = {one.id for one in _stores(outer) if one not in counters}
-    unknown -= {name for _, name in KEPT.names}
-    unknown -= numbers.keys()
-    for loop in (node for node in ast.walk(outer) if isinstance(node, ast.For)):
-        for one in (one for one in _exits_of(loop) if one.condition == condition):
-            return _evaluate(one, variables) if one.names.isdisjoint(unknown) else None
-    return False  # the script has been edited
+    # A variable that the loop only changes with += has its value from the script's set-up.
+    counters = [node.target for node in nodes_in(outer) if isinstance(node, ast.AugAssign)]
+    computed = {name.id for name in assignments_in([outer]) if name not in counters}
+    computed -= {*kept, *last_indices}
+    evaluator = Evaluator(visible_variables(frame) | dict(last_indices), steps_back=1)
+    loops = (node for node in nodes_in(outer) if isinstance(node, ast.For))
+    for way_out in (way_out for loop in loops for way_out in _exits_of(loop)):
+        if way_out.test is not None and way_out.condition == condition:
+            return evaluator.holds(way_out.test) if way_out.names.isdisjoint(computed) else None
+    # The user has edited or removed the condition.
+    return False
 
 
 def targets(exits: LoopExits) -> set[str]:
-    """The variables of the ``for`` statement, which a loop without a step leaves unset."""
-    return set() if exits.source is None else {one.id for one in _stores(exits.source.target)}
+    """The variables that the loop's ``for`` statement assigns."""
+    return set() if exits.source is None else assigned_variables([exits.source.target])
 
 
 def indices(exits: LoopExits) -> dict[str, int]:
-    """The values of the :func:`targets` that are whole numbers, such as the step."""
+    """The present values of those :func:`targets` that are integers, such as the step."""
     frame = exits.frame()
-    variables = {} if frame is None else _variables(frame)
+    variables = {} if frame is None else visible_variables(frame)
     return {name: variables[name] for name in targets(exits) if type(variables.get(name)) is int}
 
 
 def _exits_of(loop: ast.For) -> Iterator[Exit]:
-    for statement, block, tests in _guarded(loop.body, []):
-        condition = ast.BoolOp(ast.And(), tests) if len(tests) > 1 else tests[0]
-        nodes = list(ast.walk(condition))
-        # A `continue` before the exit is a condition too.
-        continues = (node for node in ast.walk(loop) if isinstance(node, ast.Continue))
-        is_plain = all(node.lineno > statement.lineno for node in continues)
-        is_plain = is_plain and not any(isinstance(node, _IMPURE) for node in nodes)
-        stores = (node for one in block for node in ast.walk(one) if _is_store(node))
+    continues = [node for node in nodes_in(loop) if isinstance(node, ast.Continue)]
+    for statement, block, tests in _guarded_exits(loop.body, []):
+        test = ast.BoolOp(ast.And(), tests) if len(tests) > 1 else tests[0]
+        nodes = nodes_in(test)
+        may_be_skipped = any(node.lineno <= statement.lineno for node in continues)
+        runs_code = any(isinstance(node, _RUNS_CODE) for node in nodes)
+        sets_a_flag = any(is_store(node) for sibling in block for node in nodes_in(sibling))
         yield Exit(
-            statement.lineno,
-            ast.unparse(condition) if is_plain else "",
-            frozenset(node.id for node in nodes if isinstance(node, ast.Name)),
-            isinstance(statement, ast.Break),
-            bool(loop.orelse) or any(stores),
+            line=statement.lineno,
+            test=None if may_be_skipped or runs_code else test,
+            names=frozenset(node.id for node in nodes if isinstance(node, ast.Name)),
+            is_break=isinstance(statement, ast.Break),
+            leaves_trace=bool(loop.orelse) or sets_a_flag,
         )
 
 
-def _guarded(
+def _guarded_exits(
     block: list[ast.stmt], tests: list[ast.expr]
 ) -> Iterator[tuple[ast.stmt, list[ast.stmt], list[ast.expr]]]:
-    """Each exit with the statements beside it, and the tests that lead to it."""
+    """Yields each exit under an ``if``, its block, and the conditions that lead to it."""
     for statement in block:
         if isinstance(statement, ast.If):
-            yield from _guarded(statement.body, [*tests, statement.test])
+            yield from _guarded_exits(statement.body, [*tests, statement.test])
             negated = ast.UnaryOp(ast.Not(), statement.test)
-            yield from _guarded(statement.orelse, [*tests, negated])
+            yield from _guarded_exits(statement.orelse, [*tests, negated])
         elif isinstance(statement, ast.With | ast.Try):
-            yield from _guarded(statement.body, tests)
+            yield from _guarded_exits(statement.body, tests)
         elif tests and isinstance(statement, _EXIT_STATEMENTS) and any(exits_in([statement])):
             yield statement, block, tests
-
-
-def _evaluate(one: Exit, variables: dict[str, Any]) -> bool | None:
-    with suppress(Exception):  # there is no condition, or a variable is not set yet
-        return bool(eval(one.condition, variables))
-    return None
-
-
-def _variables(frame: FrameType) -> dict[str, Any]:
-    return frame.f_globals | local_variables(frame)
-
-
-def _is_store(node: ast.AST) -> bool:
-    return isinstance(getattr(node, "ctx", None), ast.Store)
-
-
-def _stores(tree: ast.AST) -> Iterable[ast.Name]:
-    return (node for node in ast.walk(tree) if isinstance(node, ast.Name) and _is_store(node))

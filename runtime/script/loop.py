@@ -1,89 +1,56 @@
-"""Reads a script's ``for`` loop for its exits: ``break``, ``return`` and ``sys.exit(0)``.
+"""Finds the script's training loop in its source, and how the script leaves that loop.
 
-An exit in a step that has had no update yet saves the boundary before that step, which therefore
-has to be described in advance.  Without the loop's source, every loop is taken to have one.
+A frame gives the function and the line (``frames.py``), and :func:`loops_around` gives the loops at
+that line.  A loop's *exits* are ``break``, ``return`` and ``sys.exit(0)``.
 """
 
 from __future__ import annotations
 
 import ast
-import dis
-import inspect
-import linecache
 import re
-import warnings
-from collections.abc import Container, Iterable, Iterator
-from types import FrameType
+from collections.abc import Iterable, Iterator
+from enum import Enum, auto
+from types import CodeType, FrameType, TracebackType
+from typing import NamedTuple
 
-from ftrain.runtime.base.failures import loop_frame
+from ftrain.runtime.script import bytecode
+from ftrain.runtime.script.frames import callers, loop_frame
+from ftrain.runtime.script.source import lines_of, tree_of_frame
+from ftrain.runtime.script.syntax import has_line, last_line, last_name, nodes_in
+
+AnyLoop = ast.For | ast.While
 
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
-_SIMPLE = (ast.Expr, ast.Assign, ast.AugAssign, ast.AnnAssign)
-_GOOD_EXIT = re.compile(r"(sys\.exit|exit|quit|raise SystemExit)(\(0?\))?")
-_ENDS_EARLY = ("zip", "takewhile")  # they draw a step, and may end instead of passing it on
+_SIMPLE_STATEMENTS = (ast.Expr, ast.Assign, ast.AugAssign, ast.AnnAssign)
+_EXIT_WITH_CODE_0 = re.compile(r"(sys\.exit|exit|quit|raise SystemExit)(\(0?\))?")
+# These iterators take a step from the Session, and may then end instead of passing it on.
+_MAY_DROP_A_STEP = ("zip", "takewhile")
 
 
-class LoopExits:
-    """The exits of the loop that iterates the calling generator.  It keeps no frame alive."""
-
-    def __init__(self) -> None:
-        frame = loop_frame()
-        self._code = frame and frame.f_code
-        self._loop = _loop_of(frame) if frame is not None else None
-        self.source = self._loop
-        """The loop, if its source was found."""
-        self.has_exit = self._loop is not None and any(exits_in(self._loop.body))
-        """Whether the loop's source has an exit."""
-        self.before_update = self._loop is None or self.has_exit
-        """Whether the loop may be left before the step's update."""
-        if self._loop is not None and _calls(self._loop.iter, _ENDS_EARLY):
-            self._loop, self.before_update = None, True
-
-    def updating(self) -> None:
-        """An optimizer steps in the loop's body.  The first call shows in which statement."""
-        loop, self._loop = self._loop, None
-        if loop is None or not self.before_update:
-            return
-        if (frame := self.frame()) is not None:
-            self.before_update = not _updates_first(loop.body, frame.f_lineno)
-
-    def frame(self) -> FrameType | None:
-        """The frame with the loop, if it is among the callers."""
-        frame = inspect.currentframe()
-        while frame is not None and frame.f_code is not self._code:
-            frame = frame.f_back
-        return frame
+# ---- finding loops
 
 
-def is_exiting(frame: FrameType) -> bool:
-    """Whether ``frame`` is at an exit with code 0 that stands in its own source."""
-    code = frame.f_code
-    number, _, start, end = list(code.co_positions())[frame.f_lasti // 2]
-    text = linecache.getline(code.co_filename, number or 0, frame.f_globals).encode()[start:end]
-    return bool(_GOOD_EXIT.fullmatch(text.decode(errors="replace")))
+def loops_around(nodes: Iterable[ast.AST], line: int) -> list[AnyLoop]:
+    """The loops among ``nodes`` that contain ``line``, innermost first."""
+    loops = [node for node in nodes if isinstance(node, AnyLoop) and has_line(node, line)]
+    return sorted(loops, key=lambda loop: -loop.lineno)
 
 
-def _loop_of(frame: FrameType) -> ast.For | None:
-    code = frame.f_code
-    running = next((one for one in dis.get_instructions(code) if one.offset >= frame.f_lasti), None)
-    if running is None or running.opname != "FOR_ITER":
+def advancing_loop(frame: FrameType, tree: ast.Module) -> ast.For | None:
+    """The ``for`` loop whose next item the frame waits for; ``tree`` is the frame's file."""
+    if not bytecode.is_fetching_item(frame):
         return None
-    source = "".join(linecache.getlines(code.co_filename, frame.f_globals))
-    try:
-        with warnings.catch_warnings(action="ignore"):  # Python has shown them already
-            tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # the file is being edited
-        return None
-    loops = (node for node in ast.walk(tree) if isinstance(node, ast.For))
-    return next((one for one in loops if one.lineno <= frame.f_lineno <= _end(one.iter)), None)
+    for loop in loops_around(nodes_in(tree), frame.f_lineno):
+        if isinstance(loop, ast.For) and frame.f_lineno <= last_line(loop.iter):
+            return loop
+    return None
 
 
 def exits_in(nodes: Iterable[ast.AST], *, in_inner_loop: bool = False) -> Iterator[ast.AST]:
-    """The statements that leave the loop whose body ``nodes`` are."""
+    """The statements that leave a loop, given the ``nodes`` of its body."""
     for node in nodes:
-        breaks = isinstance(node, ast.Break) and not in_inner_loop
-        exits = isinstance(node, ast.Expr | ast.Raise) and _GOOD_EXIT.fullmatch(ast.unparse(node))
-        if breaks or exits or isinstance(node, ast.Return):
+        is_break = isinstance(node, ast.Break) and not in_inner_loop
+        if is_break or isinstance(node, ast.Return) or _exits_program(node):
             yield node
         elif isinstance(node, ast.For | ast.AsyncFor | ast.While):
             yield from exits_in(node.body, in_inner_loop=True)
@@ -92,24 +59,152 @@ def exits_in(nodes: Iterable[ast.AST], *, in_inner_loop: bool = False) -> Iterat
             yield from exits_in(ast.iter_child_nodes(node), in_inner_loop=in_inner_loop)
 
 
-def _calls(tree: ast.AST, names: Container[str]) -> bool:
-    called = (ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call))
-    return any(name.rpartition(".")[2] in names for name in called)
+def _exits_program(node: ast.AST) -> bool:
+    if not isinstance(node, ast.Expr | ast.Raise):
+        return False
+    return bool(_EXIT_WITH_CODE_0.fullmatch(ast.unparse(node)))
 
 
-def _updates_first(body: Iterable[ast.stmt], line: int) -> bool:
-    """Whether every way to an exit passes through the update, which is in ``line``."""
+# ---- the loop over a Session's steps or epochs
+
+
+class LoopExits:
+    """The exits of the loop that iterates the generator in which this object is created.
+
+    If the script leaves a step before its update, ftrain saves the state from before that step,
+    and so it has to prepare that in every step.  :attr:`before_update` says whether it must.
+
+    Attributes:
+        source: the loop's syntax; None if it has no source, or is no ``for`` statement.
+        has_exit: whether the loop's source has an exit.
+        before_update: whether the loop may be left before a step's update.
+    """
+
+    def __init__(self) -> None:
+        frame = loop_frame()
+        # Holding the frame would keep the script's tensors alive, so frame() looks it up by code.
+        self._code = None if frame is None else frame.f_code
+        # While the tree is held, the next epoch's loop does not parse the file again.
+        self._tree = None if frame is None else tree_of_frame(frame)
+
+        self.source = advancing_loop(frame, self._tree) if frame and self._tree else None
+        self.has_exit = self.source is not None and any(exits_in(self.source.body))
+        is_unpredictable = self.source is None or _may_drop_a_step(self.source)
+        self.before_update = is_unpredictable or self.has_exit
+
+        # The first update shows whether it comes before all of the exits.
+        self._awaits_update = self.has_exit and not is_unpredictable
+
+    def updating(self) -> None:
+        """Called while an optimizer steps.  The first call finds that statement in the loop."""
+        if not self._awaits_update:
+            return
+        self._awaits_update = False
+        frame = self.frame()
+        if frame is not None and self.source is not None:
+            self.before_update = not _updates_first(self.source.body, frame.f_lineno)
+
+    def frame(self) -> FrameType | None:
+        """The frame that runs the loop; None if it is not on the calling thread's stack."""
+        for frame in callers():
+            if frame.f_code is self._code:
+                return frame
+        return None
+
+
+def _may_drop_a_step(loop: ast.For) -> bool:
+    calls = (node for node in nodes_in(loop.iter) if isinstance(node, ast.Call))
+    return any(last_name(call.func) in _MAY_DROP_A_STEP for call in calls)
+
+
+def _updates_first(body: Iterable[ast.stmt], update_line: int) -> bool:
+    """Whether every path from the start of ``body`` to an exit runs the update."""
     for statement in body:
-        if statement.lineno <= line <= _end(statement):
+        if has_line(statement, update_line):
             if isinstance(statement, ast.With):
-                return _updates_first(statement.body, line)
+                return _updates_first(statement.body, update_line)
             if isinstance(statement, ast.If):
-                return line <= _end(statement.test) < statement.body[0].lineno
-            return isinstance(statement, _SIMPLE)
+                # Only the condition is certain to run.
+                return update_line <= last_line(statement.test) < statement.body[0].lineno
+            return isinstance(statement, _SIMPLE_STATEMENTS)
         if any(exits_in([statement])):
             return False
     return False
 
 
-def _end(node: ast.stmt | ast.expr) -> int:
-    return node.end_lineno or node.lineno
+# ---- how a loop was left
+
+
+class Place(NamedTuple):
+    """An instruction of the script."""
+
+    code: CodeType
+    offset: int | None = None  # None: any instruction of that code
+
+
+class Reason(Enum):
+    """Why the script has left a loop."""
+
+    BREAK = auto()  # or return
+    EXIT = auto()  # sys.exit(0), in the loop's own function
+    UNCLEAR = auto()  # a break in an `except` clause, or a loop that calls begin_step()
+    ITERATOR = auto()  # an iterator around the steps has ended, as islice() does, or has raised
+    EXCEPTION = auto()  # which may be an exit in another function
+
+
+def function_of(frame: FrameType) -> Place:
+    """The place that stands for the frame's whole function."""
+    return Place(frame.f_code)
+
+
+def loop_head() -> Place | None:
+    """Called in a generator that has just started: the ``for`` statement that iterates it."""
+    frame = loop_frame()
+    if frame is None or not bytecode.is_fetching_item(frame):
+        return None
+    return Place(frame.f_code, frame.f_lasti)
+
+
+def how_left(head: Place | None) -> tuple[Reason, Place | None]:
+    """Called in a generator that is being closed: why and where its loop was left.
+
+    Python closes a generator in the same way for a ``break`` and for an exception, and does not
+    show it the exception.  So this looks at the instruction that has dropped the generator.
+
+    Args:
+        head: what :func:`loop_head` returned when the generator started.
+    """
+    frame = loop_frame()
+    if frame is None:
+        return Reason.EXCEPTION, None
+    place = Place(frame.f_code, frame.f_lasti)
+    # At the head of an inner loop, only an error can drop this loop's generator.
+    if place == head:
+        return Reason.ITERATOR, place
+    if bytecode.is_dropping_iterator(frame):
+        return Reason.UNCLEAR if bytecode.is_leaving_except_clause(frame) else Reason.BREAK, place
+    return Reason.EXIT if is_exiting(frame) else Reason.EXCEPTION, place
+
+
+def left_by_break() -> bool:
+    """Called in a generator that is being closed: whether ``break`` or ``return`` has closed it."""
+    frame = loop_frame()
+    return frame is not None and bytecode.is_dropping_iterator(frame)
+
+
+def is_exiting(frame: FrameType) -> bool:
+    """Whether the frame is at ``sys.exit(0)``, or at another exit with code 0."""
+    number, columns = bytecode.running_expression(frame)
+    lines = lines_of(frame.f_code.co_filename, frame.f_globals)
+    line = lines[number - 1] if 1 <= number <= len(lines) else ""
+    expression = line.encode()[columns].decode(errors="replace")
+    return bool(_EXIT_WITH_CODE_0.fullmatch(expression))
+
+
+def has_passed(trace: TracebackType | None, place: Place) -> bool:
+    """Whether the exception with this traceback has passed through ``place``."""
+    while trace is not None:
+        if trace.tb_frame.f_code is place.code and place.offset in (None, trace.tb_lasti):
+            return True
+        trace = trace.tb_next
+    return False

@@ -7,14 +7,13 @@ import sys
 import weakref
 from collections import deque
 from itertools import islice
-from pathlib import Path
-from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
 import numpy as np
 import torch
 
-from ftrain.comms.host.source_files import installed_in, is_own_file
+from ftrain._compat import moved_names
 
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 GENERATORS = (
@@ -27,10 +26,11 @@ GENERATORS = (
 _MRO, _MEMBERS, _MODULE = (
     vars(type)[name].__get__ for name in ("__mro__", "__dict__", "__module__")
 )
+ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+_ATOM_IDS = set(map(id, ATOMS))
+MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
 PARTS_MAX = 4096  # attributes or variables that a search takes from one object or scope
 _KEY_LENGTH_MAX = 4096
-_own_files: dict[str, bool] = {}
-_installed_files: dict[str, bool] = {}  # of those, the ones that a package installer has written
 
 
 class Identity:
@@ -145,44 +145,9 @@ def packages_of(kind: type) -> set[str]:
     return {module_of(one).partition(".")[0] for one in _MRO(kind)}
 
 
-def globals_of(module: Any) -> dict[str, Any]:
-    """A Python module's globals, read without triggering a lazy module's imports."""
-    found: dict[str, Any] = vars(ModuleType)["__dict__"].__get__(module)
-    return found
+def is_atom(value: object) -> bool:
+    """Whether it is None, or a built-in number or string."""
+    return id(type(value)) in _ATOM_IDS
 
 
-def is_scripts(module: str) -> bool:
-    """Whether a module is the script's own.  Libraries' objects change for their own reasons."""
-    if module == "__main__" or not is_outside_site_packages(module):
-        return module == "__main__"
-    path = globals_of(sys.modules[module])["__file__"]
-    if path not in _installed_files:
-        _installed_files[path] = _is_installed(module, path)
-    return not _installed_files[path]
-
-
-def has_met_installed_module() -> bool:
-    """Whether :func:`is_scripts` has taken a module outside ``site-packages`` for a library's."""
-    return any(_installed_files.values())
-
-
-def _is_installed(module: str, path: str) -> bool:
-    """Whether an installer has listed the module's file, as ``pip install --target`` does."""
-    depth = module.count(".") + Path(path).name.startswith("__init__.")
-    parents = Path(path).parents
-    if depth >= len(parents):
-        return False
-    return Path(path).relative_to(parents[depth]).as_posix() in installed_in(parents[depth])
-
-
-def is_outside_site_packages(module: str) -> bool:
-    """Whether a module may be the script's own.  The form of saved state depends on this answer."""
-    if module == "__main__" or module.startswith("ftrain."):
-        return module == "__main__"
-    if not issubclass(type(found := sys.modules.get(module)), ModuleType):
-        return False
-    if type(path := globals_of(found).get("__file__")) is not str:
-        return False
-    if path not in _own_files:
-        _own_files[path] = is_own_file(path)
-    return _own_files[path]
+__getattr__ = moved_names(__name__)

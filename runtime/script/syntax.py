@@ -1,8 +1,9 @@
-"""Walks syntax trees several times faster than ``ast.walk``, which a large code base needs."""
+"""Small questions about syntax trees: their nodes, and the names that those read and assign."""
 
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterable, Iterator
 from functools import cache
 
 # Fields that hold only text, an operator, or ``Load`` and ``Store``.
@@ -10,25 +11,26 @@ _LEAF_FIELDS = frozenset({"ctx", "op", "ops", "id", "attr", "arg", "type_comment
 
 
 def children_of(node: ast.AST) -> list[ast.AST]:
-    """As ``ast.iter_child_nodes``, without operators and contexts."""
-    found: list[ast.AST] = []
+    """The node's children, without operators and contexts such as ``Load``."""
+    children: list[ast.AST] = []
     kind: type = type(node)
     for name in _child_fields(kind):
         value = getattr(node, name, None)
         if type(value) is list:
-            found += [one for one in value if isinstance(one, ast.AST)]
+            children += [item for item in value if isinstance(item, ast.AST)]
         elif isinstance(value, ast.AST):
-            found.append(value)
-    return found
+            children.append(value)
+    return children
 
 
 def nodes_in(root: ast.AST) -> list[ast.AST]:
-    """As ``ast.walk`` and in its order, without operators and contexts."""
-    found = [root]
-    for node in found:
-        if type(node) is not ast.Name:  # a third of all nodes
-            found += children_of(node)
-    return found
+    """A faster ``ast.walk``: the same nodes in the same order, without operators and contexts."""
+    nodes = [root]
+    for node in nodes:
+        # A third of all nodes are names, which have no children.
+        if type(node) is not ast.Name:
+            nodes += children_of(node)
+    return nodes
 
 
 @cache
@@ -36,3 +38,44 @@ def _child_fields(kind: type[ast.AST]) -> tuple[str, ...]:
     if kind is ast.Constant:
         return ()
     return tuple(name for name in kind._fields if name not in _LEAF_FIELDS)
+
+
+def last_line(node: ast.stmt | ast.expr) -> int:
+    """The line in which the statement or expression ends."""
+    return node.end_lineno or node.lineno
+
+
+def has_line(node: ast.stmt, line: int) -> bool:
+    """Whether ``line`` is one of the statement's lines."""
+    return node.lineno <= line <= last_line(node)
+
+
+def is_store(node: ast.AST) -> bool:
+    """Whether the node is a variable, an attribute or an item that is assigned."""
+    return isinstance(getattr(node, "ctx", None), ast.Store)
+
+
+def assignments_in(roots: Iterable[ast.AST]) -> list[ast.Name]:
+    """The places in these trees where a variable is assigned."""
+    nodes = (node for root in roots for node in nodes_in(root))
+    return [node for node in nodes if isinstance(node, ast.Name) and is_store(node)]
+
+
+def assigned_variables(roots: Iterable[ast.AST]) -> set[str]:
+    """The names of the variables that these trees assign."""
+    return {variable.id for variable in assignments_in(roots)}
+
+
+def last_name(node: ast.AST | None) -> str:
+    """The name of a variable, or the last name of ``a.b.c``; "" for other nodes."""
+    return node.id if isinstance(node, ast.Name) else str(getattr(node, "attr", ""))
+
+
+def chain(node: ast.AST) -> Iterator[ast.Name | ast.Attribute]:
+    """The named parts of an expression such as ``a.b[0].c()``, from the last to the first."""
+    while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
+        if isinstance(node, ast.Attribute):
+            yield node
+        node = node.func if isinstance(node, ast.Call) else node.value
+    if isinstance(node, ast.Name):
+        yield node

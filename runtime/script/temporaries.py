@@ -1,57 +1,58 @@
-"""Finds the variables that a loop's body always assigns before it reads them.
+"""Finds a loop's *temporaries*: variables that its body always assigns before it reads them.
 
-What an earlier iteration has left in them can't matter.  Unlike the search for unsaved values
-(unsaved/liveness.py), this one may miss some, but must never name a wrong one.
+What an earlier iteration has left in a temporary can't affect training, so recovery in place need
+not reset it.  That decision must never be wrong.  This search therefore misses some temporaries
+that ``flow/liveness.py``, which serves only warnings, would find.
 """
 
 from __future__ import annotations
 
 import ast
-import linecache
-import warnings
 from collections.abc import Iterable
 from types import FrameType
+
+from ftrain.runtime.script.loop import advancing_loop
+from ftrain.runtime.script.source import tree_of_frame
+from ftrain.runtime.script.syntax import assigned_variables, is_store, nodes_in
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
 
 def temporaries(frame: FrameType) -> set[str]:
     """The temporaries of the ``for`` loop that ``frame`` is advancing; none without its source."""
-    source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
-    try:
-        with warnings.catch_warnings(action="ignore"):  # Python has shown them already
-            tree = ast.parse(source)
-    except SyntaxError:  # the file is being edited
+    tree = tree_of_frame(frame)
+    loop = advancing_loop(frame, tree)
+    if loop is None:
         return set()
-    loops = (n for n in ast.walk(tree) if isinstance(n, ast.For) and n.lineno == frame.f_lineno)
-    if (loop := next(loops, None)) is None:
-        return set()
-    targets = _assigned([loop.target])
-    others = (n for n in ast.walk(tree) if isinstance(n, _FUNCTIONS) and loop not in ast.walk(n))
-    read_first = _read_first(loop.body, targets).union(*map(_read, others))
-    assignments = (n.targets for n in ast.walk(loop) if isinstance(n, ast.Assign))
-    return targets | (set[str]().union(*map(_assigned, assignments)) - read_first)
+    targets = assigned_variables([loop.target])
+    read_first = _read_first(loop.body, targets)
+    # Any other function of the file may read a variable of that name, at any time.
+    for node in nodes_in(tree):
+        if isinstance(node, _FUNCTIONS) and loop not in nodes_in(node):
+            read_first |= _read(node)
+    assignments = (node for node in nodes_in(loop) if isinstance(node, ast.Assign))
+    assigned = assigned_variables(target for node in assignments for target in node.targets)
+    return targets | (assigned - read_first)
 
 
 def _read_first(body: Iterable[ast.stmt], assigned: set[str]) -> set[str]:
-    found: set[str] = set()
+    """The variables that ``body`` may read while they are not yet among the ``assigned``."""
+    names: set[str] = set()
     for statement in body:
         if isinstance(statement, ast.If):
-            found |= _read(statement.test) - assigned
-            found |= _read_first(statement.body, assigned) | _read_first(statement.orelse, assigned)
+            names |= _read(statement.test) - assigned
+            names |= _read_first(statement.body, assigned)
+            names |= _read_first(statement.orelse, assigned)
             continue
-        found |= _read(statement) - assigned
+        names |= _read(statement) - assigned
         if isinstance(statement, ast.Assign):
-            assigned = assigned | _assigned(statement.targets)
-    return found
+            assigned = assigned | assigned_variables(statement.targets)
+    return names
 
 
-def _assigned(targets: Iterable[ast.expr]) -> set[str]:
-    names = (n for target in targets for n in ast.walk(target) if isinstance(n, ast.Name))
-    return {name.id for name in names if isinstance(name.ctx, ast.Store)}
-
-
-def _read(node: ast.AST) -> set[str]:
-    nodes = list(ast.walk(node))
-    loaded = {n.id for n in nodes if isinstance(n, ast.Name) and not isinstance(n.ctx, ast.Store)}
-    return loaded | _assigned(n.target for n in nodes if isinstance(n, ast.AugAssign))
+def _read(root: ast.AST) -> set[str]:
+    """The variables that the code reads, also by ``+=`` and ``del``."""
+    nodes = nodes_in(root)
+    loaded = {node.id for node in nodes if isinstance(node, ast.Name) and not is_store(node)}
+    updated = assigned_variables(node.target for node in nodes if isinstance(node, ast.AugAssign))
+    return loaded | updated

@@ -18,13 +18,13 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.monitoring.telemetry import Word
-from ftrain.runtime.script.loop import LoopExits
+from ftrain.runtime.script.loop import LoopExits, Place, loop_head
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState, write_counts
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.user_state import remember
 from ftrain.runtime.step.lifecycle import StepLifecycle, no_batch
-from ftrain.runtime.step.loop_end import LoopEnd, Place, loop_head
+from ftrain.runtime.step.loop_end import LoopEnd
 from ftrain.runtime.step.loop_marks import Mark
 from ftrain.runtime.step.status import Stage
 
@@ -94,7 +94,7 @@ class EpochLoop:
         self._end_steps()
         return False
 
-    def steps_left(self, head: Place) -> None:
+    def steps_left(self, head: Place | None) -> None:
         """The script has left the current epoch's loop over steps, which is at ``head``."""
         if self._exits and self._end.epoch_left(head, self._exits, last_epoch=self._is_last):
             self._end_steps()

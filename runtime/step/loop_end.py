@@ -9,26 +9,23 @@ A step that was left after its update counts, and its snapshot gets a mark (``lo
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from itertools import pairwise
-from types import CodeType
 from typing import Any
 
 import torch.distributed as dist
 
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.base.failures import causes, left_by_break, loop_frame
+from ftrain.runtime.base.failures import causes
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.script.exit_conditions import exit_ahead, exit_taken, indices, targets
-from ftrain.runtime.script.loop import LoopExits, is_exiting
+from ftrain.runtime.script.loop import LoopExits, Place, Reason, has_passed, how_left
 from ftrain.runtime.state.run_state import Boundary
 from ftrain.runtime.state.values.samples import Sample
 from ftrain.runtime.step.backends.standalone import StandaloneBackend
@@ -39,23 +36,14 @@ from ftrain.runtime.step.protocol.boundaries import Boundaries
 from ftrain.runtime.step.status import Stage
 
 _UPDATES_COMPARED = 2  # before the last; one alone may have ended an epoch
-Place = tuple[CodeType, int] | None  # a loop's function, and the instruction that it was at
-
-
-class _Reason(Enum):
-    BREAK = auto()  # or return
-    EXIT = auto()  # sys.exit(0), in the loop's own function
-    UNCLEAR = auto()  # a break in an `except` clause, or a loop of the script's own
-    ITERATOR = auto()  # one around the steps has ended, as islice() does, or has raised
-    EXCEPTION = auto()  # which may be an exit in another function
 
 
 @dataclass(frozen=True, slots=True)
 class _Aside:
     """The state as a loop was left, until it is known whether to save it."""
 
-    reason: _Reason
-    place: Place
+    reason: Reason
+    place: Place | None
     position: tuple[int, int]  # the steps and optimizer steps
     boundaries: Boundaries[Boundary]
     weights: Sample  # shows the writes through ``.data``, which torch does not count
@@ -71,7 +59,9 @@ class LoopEnd:
         self._lifecycle = lifecycle
         self._run = lifecycle.run
         self._aside: _Aside | None = None
-        self._epoch_exits: set[Place] = set()  # from the steps, after which an epoch has followed
+        self._epoch_exits: set[Place | None] = (
+            set()
+        )  # from the steps, after which an epoch has followed
         self._schedulers = dict(_schedulers(self._run.training.objects))
         self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
 
@@ -88,28 +78,28 @@ class LoopEnd:
 
     # ---- leaving
 
-    def steps_left(self, head: Place, *, shared: bool = False) -> None:
+    def steps_left(self, head: Place | None, *, shared: bool = False) -> None:
         """A loop outside ``epochs()``, at ``head``, was left.  ``shared``: its steps may go on."""
         if not self._can_save():
             return
-        reason, place = _how_left(head)
-        if reason is _Reason.EXCEPTION or (shared and reason is _Reason.ITERATOR):
+        reason, place = how_left(head)
+        if reason is Reason.EXCEPTION or (shared and reason is Reason.ITERATOR):
             self._set_aside(reason, place)
         else:
             self._save(reason)
 
-    def epoch_left(self, head: Place, outer: LoopExits, *, last_epoch: bool) -> bool:
+    def epoch_left(self, head: Place | None, outer: LoopExits, *, last_epoch: bool) -> bool:
         """An epoch's loop over steps was left.  Returns whether it can be saved as the epoch's end.
 
         It can if a resumed run that finds no step left in the epoch will go on as this one does.
         """
         if not self._can_save():
             return False
-        reason, place = _how_left(head)
-        if reason is _Reason.BREAK and not self._lifecycle.updated:  # that step will run again
+        reason, place = how_left(head)
+        if reason is Reason.BREAK and not self._lifecycle.updated:  # that step will run again
             return True
         inner = self._exits
-        taken = exit_taken(inner) if inner and reason is _Reason.BREAK else None
+        taken = exit_taken(inner) if inner and reason is Reason.BREAK else None
         ahead = exit_ahead(outer) if taken else None
         if not (inner and taken and taken.is_break) or (taken.leaves_trace and not ahead):
             self._set_aside(reason, place)
@@ -136,17 +126,17 @@ class LoopEnd:
             self._epoch_exits.add(self._aside.place)
         self._aside = None
 
-    def epochs_left(self, head: Place, next_epoch: Callable[[], None]) -> None:
+    def epochs_left(self, head: Place | None, next_epoch: Callable[[], None]) -> None:
         """The loop over epochs at ``head`` was left."""
         if not self._can_save():
             return
-        reason, place = _how_left(head)
+        reason, place = how_left(head)
         aside = self._current_aside()
-        if reason is _Reason.EXCEPTION and aside is not None:
+        if reason is Reason.EXCEPTION and aside is not None:
             self._aside = replace(aside, reason=reason, place=place)
-        elif reason is _Reason.EXCEPTION:
+        elif reason is Reason.EXCEPTION:
             self._set_aside(reason, place)
-        elif aside and (aside.place in self._epoch_exits or aside.reason is _Reason.ITERATOR):
+        elif aside and (aside.place in self._epoch_exits or aside.reason is Reason.ITERATOR):
             self._aside = None
             self._save(reason, next_epoch)
         else:
@@ -162,12 +152,12 @@ class LoopEnd:
         if (aside := self._current_aside()) is None:
             wanted = in_loop
         else:
-            wanted = aside.reason is not _Reason.EXCEPTION or passes_through(error, aside.place)
+            wanted = aside.reason is not Reason.EXCEPTION or passes_through(error, aside.place)
         if wanted:
-            self._save(_Reason.UNCLEAR if error is None else _Reason.EXIT)
+            self._save(Reason.UNCLEAR if error is None else Reason.EXIT)
         return wanted
 
-    def _save(self, reason: _Reason, before_snapshot: Callable[[], None] | None = None) -> None:
+    def _save(self, reason: Reason, before_snapshot: Callable[[], None] | None = None) -> None:
         """Save the state that was set aside, or else the present one."""
         lifecycle = self._lifecycle
         with self._saving():
@@ -201,10 +191,10 @@ class LoopEnd:
             return False
         return lifecycle.stage in (Stage.IN_STEP, Stage.BETWEEN_STEPS) and not sys.is_finalizing()
 
-    def _set_aside(self, reason: _Reason, place: Place) -> None:
+    def _set_aside(self, reason: Reason, place: Place | None) -> None:
         lifecycle, run = self._lifecycle, self._run
         # A replica group leaves its fleet after an exception, and can't end the step later.
-        if self._current_aside() or (reason is _Reason.EXCEPTION and lifecycle.strategy.connected):
+        if self._current_aside() or (reason is Reason.EXCEPTION and lifecycle.strategy.connected):
             return
         run.left = self._mark(reason)
         after_update = lifecycle.updated and lifecycle.in_step_body
@@ -287,39 +277,14 @@ class LoopEnd:
                 )
         return ""
 
-    def _mark(self, reason: _Reason) -> dict[str, Any] | None:
+    def _mark(self, reason: Reason) -> dict[str, Any] | None:
         """The mark for the end of the open step; None if an error may have ended the loop."""
-        if reason in (_Reason.ITERATOR, _Reason.UNCLEAR):
+        if reason in (Reason.ITERATOR, Reason.UNCLEAR):
             return None
-        mark = Mark("", {}, exits=reason is not _Reason.BREAK)
+        mark = Mark("", {}, exits=reason is not Reason.BREAK)
         if self._exits is not None and (taken := exit_taken(self._exits)) is not None:
             mark = mark._replace(condition=taken.condition, indices=indices(self._exits))
         return self.marks.state(mark)
-
-
-def loop_head() -> Place:
-    """For a generator that has just started: the ``for`` statement that iterates it, if any."""
-    frame = loop_frame()
-    if frame is None or dis.opname[frame.f_code.co_code[frame.f_lasti]] != "FOR_ITER":
-        return None
-    return frame.f_code, frame.f_lasti
-
-
-def _how_left(head: Place) -> tuple[_Reason, Place]:
-    """For a generator that is being closed: why, and where."""
-    if (frame := loop_frame()) is None:
-        return _Reason.EXCEPTION, None
-    place = frame.f_code, frame.f_lasti
-    if place == head:  # only this loop's own: at the head of an inner one, it would be an error
-        return _Reason.ITERATOR, place
-    if left_by_break():
-        on_line = (
-            one.opname
-            for one in dis.get_instructions(frame.f_code)
-            if one.positions and one.positions.lineno == frame.f_lineno
-        )
-        return _Reason.UNCLEAR if "POP_EXCEPT" in on_line else _Reason.BREAK, place
-    return _Reason.EXIT if is_exiting(frame) else _Reason.EXCEPTION, place
 
 
 def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -333,14 +298,9 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
                 break
 
 
-def passes_through(error: BaseException | None, place: Place) -> bool:
-    """Whether a SystemExit came from this function, at this instruction (-1: at any)."""
+def passes_through(error: BaseException | None, place: Place | None) -> bool:
+    """Whether ``error`` is or follows a SystemExit that has passed through ``place``."""
     if error is None or place is None:
         return False
-    exits = (one for one in causes(error) if isinstance(one, SystemExit))
-    for trace in (one.__traceback__ for one in exits):
-        while trace is not None:
-            if trace.tb_frame.f_code is place[0] and place[1] in (-1, trace.tb_lasti):
-                return True
-            trace = trace.tb_next
-    return False
+    exits = (cause for cause in causes(error) if isinstance(cause, SystemExit))
+    return any(has_passed(cause.__traceback__, place) for cause in exits)

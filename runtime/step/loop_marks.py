@@ -12,6 +12,7 @@ from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.script.exit_conditions import still_holds
 from ftrain.runtime.script.loop import LoopExits
+from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.step.lifecycle import StepLifecycle
 
 
@@ -71,12 +72,7 @@ class LoopMarks:
         return mark
 
     def _still_holds(self, exits: LoopExits, mark: Mark) -> bool | None:
-        run = self._run
-        self._lifecycle.start()  # which sets the kept variables
-        run.step -= 1  # session.step and session.batch_index, as they were inside the last step
-        run.data.index -= 1
-        try:
-            return still_holds(exits, mark.condition, mark.indices)
-        finally:
-            run.step += 1
-            run.data.index += 1
+        # Starting the run restores the kept variables, which the condition may read.
+        self._lifecycle.start()
+        kept = {name for _, name in KEPT.names}
+        return still_holds(exits, mark.condition, mark.indices, kept)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from ftrain.runtime.step.loop_end import Place, loop_head
+from ftrain.runtime.script.loop import Place, loop_head
 
 Step = tuple[int, Any]
 
@@ -20,7 +20,7 @@ class SharedSteps(Generator[Step, None, None]):
     """Behaves as ``steps``, and calls ``on_left`` for a loop whose end does not close that."""
 
     def __init__(
-        self, steps: Generator[Step, None, None], on_left: Callable[[Place], None]
+        self, steps: Generator[Step, None, None], on_left: Callable[[Place | None], None]
     ) -> None:
         self._steps = steps
         self._on_left = on_left
@@ -43,7 +43,7 @@ class SharedSteps(Generator[Step, None, None]):
 def _one_loop(
     steps: Generator[Step, None, None],
     owner: weakref.ref[SharedSteps],
-    on_left: Callable[[Place], None],
+    on_left: Callable[[Place | None], None],
 ) -> Generator[Step, None, None]:
     head = loop_head()
     try:

@@ -79,7 +79,7 @@ PROCESS_SETTINGS = {"sys.argv", "sys.stdin", "threading.excepthook"}  # meant to
 
 # From the bottom up. An integration creates a Session for its trainer, as a script does for itself.
 RUNTIME_LAYERS = (
-    *({"base", "__init__"}, {"state"}, {"step"}, {"extensions"}),
+    *({"script"}, {"base", "__init__"}, {"state"}, {"step"}, {"extensions"}),
     {"session", "session_features", "adapters"},
     {"integrations"},
     {"entry", "dcp", "deepspeed"},

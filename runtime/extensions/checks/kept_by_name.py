@@ -20,13 +20,14 @@ from ftrain.comms.errors import ConfigError
 from ftrain.configs.parser.keys import nearest
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach
-from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, Look, look_at
+from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
 from ftrain.runtime.script.flow.program import Program
+from ftrain.runtime.script.functions import is_set_by_class
+from ftrain.runtime.script.look import Look
+from ftrain.runtime.script.objects import is_atom
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user.held_values import HeldValue
 from ftrain.runtime.state.user.kept import KEPT, Place
-from ftrain.runtime.state.user.kept_objects import is_set_by_class
-from ftrain.runtime.state.values.walker import is_atom
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
 

@@ -5,10 +5,10 @@ So the launcher's protocols see one job whose state changes its shape.  Messages
 offset, which the telemetry page and each ``NodeReport`` carry.
 
 Read ``rules.py`` first, then ``choice.py``.  Before a restore writes anything, it asks the
-Session's ``Owner`` (``runtime/state/loading/owner.py``), and rank 0 chooses for all ranks: the planned
-state, an earlier run's pinned checkpoint, or none.  A finished trainer that only restores takes no
-snapshot, so the plan's state stays for the next one.  Before a run or trainer replaces another's
-snapshot, ``observer.py`` has the coordinator write that as a checkpoint
+Session's ``Owner`` (``runtime/state/loading/owner.py``), and rank 0 chooses for all ranks: the
+planned state, an earlier run's pinned checkpoint, or none.  A finished trainer that only restores
+takes no snapshot, so the plan's state stays for the next one.  Before a run or trainer replaces
+another's snapshot, ``observer.py`` has the coordinator write that as a checkpoint
 (``Membership.keep_snapshot``), and pins it.
 
 Deciding:

@@ -27,26 +27,28 @@ from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.environment import variable
 from ftrain.comms.generated import job_ids, without_job_ids, without_times
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
-from ftrain.runtime.script.flow.callees import closure_of, definitions_of, optimizes
+from ftrain.runtime.script.flow.callees import optimizes
 from ftrain.runtime.script.flow.code_digest import Code, Read, code_of
 from ftrain.runtime.script.flow.influence import is_near_now
 from ftrain.runtime.script.flow.program import words
+from ftrain.runtime.script.functions import closure_of
 from ftrain.runtime.script.guesses import is_harmless
+from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
+    MODULE_ATTRIBUTES,
     attributes,
     class_members,
     classes,
     defines,
-    globals_of,
     is_loader,
-    is_scripts,
     module_of,
     packages_of,
 )
+from ftrain.runtime.script.source import definitions_of
 from ftrain.runtime.script.syntax import nodes_in
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.samples import has_memory
-from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Walker
+from ftrain.runtime.state.values.walker import Budget, Walker
 
 _NAMES_MAX = 4096
 _DEPTH_MAX = 6

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import dis
 import os
 import re
-import sys
-import traceback
 from argparse import Namespace
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -24,21 +21,22 @@ from ftrain.comms.generated import differs_by_job_id, without_times
 from ftrain.runtime.extensions.experiment.facts import Folder
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity
-from ftrain.runtime.script.objects import (
-    attributes,
-    defines,
-    is_outside_site_packages,
-    is_scripts,
-    module_of,
-    packages_of,
+from ftrain.runtime.script.bytecode import loop_targets
+from ftrain.runtime.script.frames import (
+    callers,
+    global_variables,
+    local_variables,
+    module_name,
+    script_frames,
+    visible_variables,
 )
-from ftrain.runtime.state.user.loop_variables import local_variables, script_frames
+from ftrain.runtime.script.modules import is_outside_site_packages, is_scripts
+from ftrain.runtime.script.objects import attributes, defines, module_of, packages_of
 
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
     *("config.dump_folder", "output_dir"),
 )
-_TARGET_OPCODES = ("UNPACK_SEQUENCE", "UNPACK_EX", "EXTENDED_ARG", "NOT_TAKEN", "STORE_")
 _OUTPUT_NAME = re.compile(r"(^|\.)(out|output)_?(dir|folder|path|file)$", re.IGNORECASE)
 _RECORDS = (Namespace, SimpleNamespace)
 _KEYS_MAX = 512  # of one mapping or object
@@ -50,12 +48,12 @@ def loop_variables() -> dict[str, str]:
     """The plain values of the ``for`` loops that the script is in, outermost first."""
     found: dict[str, str] = {}
     trial: object = None
-    for frame, _ in reversed(list(traceback.walk_stack(sys._getframe()))):
-        module = str(frame.f_globals.get("__name__"))
-        if not is_outside_site_packages(module) or _is_launcher(frame):
+    for frame in reversed(list(callers())):
+        if not is_outside_site_packages(module_name(frame)) or _is_launcher(frame):
             continue
         variables = local_variables(frame)
-        values = {name: variables.get(name, frame.f_globals.get(name)) for name in _targets(frame)}
+        module = global_variables(frame)
+        values = {name: variables.get(name, module.get(name)) for name in loop_targets(frame)}
         for name, value in variables.items():  # Optuna's loop is not the script's
             is_trial = type(value).__module__.startswith("optuna.") and hasattr(
                 value, "suggest_int"
@@ -72,23 +70,7 @@ def loop_variables() -> dict[str, str]:
 
 def _is_launcher(frame: FrameType) -> bool:
     """The fork server's main module is on a rank's stack too."""
-    return str(frame.f_globals.get("__package__")).startswith("ftrain.launch")
-
-
-def _targets(frame: FrameType) -> Iterator[str]:
-    """The names that the loops around the frame's current instruction assign."""
-    instructions = list(dis.get_instructions(frame.f_code))
-    for index, loop in enumerate(instructions):
-        if loop.opname != "FOR_ITER" or not loop.offset < frame.f_lasti < loop.argval:
-            continue
-        for one in instructions[index + 1 :]:
-            if not one.opname.startswith(_TARGET_OPCODES):
-                break
-            if one.opname.startswith("STORE_"):
-                names = one.argval if isinstance(one.argval, tuple) else (one.argval,)
-                yield from names[: one.opname.count("STORE_")]
-                if "LOAD" in one.opname:  # fused with the first instruction of the loop's body
-                    break
+    return str(global_variables(frame).get("__package__")).startswith("ftrain.launch")
 
 
 def _text(value: Any, depth: int) -> str:
@@ -124,8 +106,8 @@ def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
     They may be variables, or a few levels deep in its arguments and configurations.
     """
     level: list[tuple[str, Any]] = []
-    for frame in script_frames(sys._getframe()):
-        level += (frame.f_globals | local_variables(frame)).items()
+    for frame in script_frames():
+        level += visible_variables(frame).items()
     found: dict[str, str] = {}
     for _ in range(_DEPTH_MAX + 1):
         named = ((name, value) for name, value in level if _OUTPUT_NAME.search(name))

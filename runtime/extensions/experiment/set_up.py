@@ -28,20 +28,21 @@ from ftrain.runtime.extensions.experiment.differences import (
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis
 from ftrain.runtime.script.flow.code_digest import Read, forget_sources, loops_of
-from ftrain.runtime.script.guesses import ORIGIN
-from ftrain.runtime.script.objects import (
-    classes,
-    globals_of,
-    is_loader,
-    module_of,
-    packages_of,
+from ftrain.runtime.script.frames import (
+    function_name,
+    line_of,
+    local_scope,
+    module_name,
+    script_frames,
+    visible_variables,
 )
+from ftrain.runtime.script.guesses import ORIGIN
+from ftrain.runtime.script.modules import globals_of
+from ftrain.runtime.script.objects import classes, is_atom, is_loader, module_of, packages_of
 from ftrain.runtime.state.optimizers.optimizer_state import first_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.user.loop_variables import local_variables, script_frames
-from ftrain.runtime.state.values.walker import is_atom
 
 _UNNAMED = "a value that the loop no longer has"
 _NOT_OF_GROUP = ("params", "param_names", "initial_lr")
@@ -189,7 +190,7 @@ def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> N
 
 def lines_of_callers() -> dict[int, int]:
     """The line that each of the script's functions on the stack is at, by the id of its frame."""
-    return {id(frame): frame.f_lineno for frame in script_frames(sys._getframe())}
+    return {id(frame): line_of(frame) for frame in script_frames()}
 
 
 class LoopValues:
@@ -207,12 +208,12 @@ class LoopValues:
         self._run = run
         self._matters: Callable[[str], bool] | None = None
         found = Description(output, skipped=_restored(run), released=released)
-        for frame in script_frames(sys._getframe()):
+        for frame in script_frames():
             code = loops_of(frame, set_up.get(id(frame), 0), released=released)
             if code is not None:
-                module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_qualname
+                function = function_name(frame)
                 name = LOOP + ("the script" if function == "<module>" else f"{function}()")
-                found.add_code(name, code, module, _variables(frame))
+                found.add_code(name, code, module_name(frame), _variables(frame))
         forget_sources()
         self._texts = found.texts()
         self._reads = found.reads
@@ -277,12 +278,10 @@ def _restored(run: RunState) -> Iterator[int]:
 
 def _variables(frame: FrameType) -> dict[str, Any]:
     """The frame's variables, but for the kept ones and the Session."""
-    module = str(frame.f_globals.get("__name__"))
-    scopes = module, f"{module}:{frame.f_code.co_qualname}"
-    found = frame.f_globals | local_variables(frame)
+    scopes = module_name(frame), local_scope(frame)
     return {
         name: value
-        for name, value in found.items()
+        for name, value in visible_variables(frame).items()
         if not any((scope, name) in KEPT.names for scope in scopes)
         if not module_of(type(value)).startswith("ftrain.")
     }

@@ -1,8 +1,10 @@
 """Pipeline parallelism on torch.distributed.pipelining, and CheckFree recovery of lost stages.
 
 Read ``module.py`` first.  ``Pipeline`` runs torch's schedules and tells
-``runtime/state/tensors/sharding.py`` which ranks hold each parameter, so snapshots and parity treat a stage
-like any other shard.  For CheckFree, ``recovery/protocol/checkfree.py`` replaces the exact restore
+``runtime/state/tensors/sharding.py`` which ranks hold each parameter, so snapshots and parity treat
+a stage like any other shard.
+
+For CheckFree, ``recovery/protocol/checkfree.py`` replaces the exact restore
 plan with an incomplete snapshot and a list of lost stages.  All ranks restore what is left, the
 neighbours send their weights to the lost stage, and a snapshot follows before the first step.
 

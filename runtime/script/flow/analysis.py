@@ -11,33 +11,22 @@ from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any
 
-from ftrain.runtime.extensions.checks.unsaved.values import (
-    HeldObject,
-    Key,
-    Look,
-    Owner,
-    is_plain,
-    own_classes,
-)
 from ftrain.runtime.script.flow.influence import Influence
 from ftrain.runtime.script.flow.liveness import Accesses, Liveness
-from ftrain.runtime.script.flow.program import (
-    Name,
-    Program,
-    Scope,
-    last_name,
-    paired,
-    words,
-)
+from ftrain.runtime.script.flow.program import Name, Program, Scope, paired, words
+from ftrain.runtime.script.functions import closure_scope, parts_of_code
+from ftrain.runtime.script.look import HeldObject, Key, Look, Owner, is_plain, own_classes
+from ftrain.runtime.script.loop import loops_around
+from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import (
     class_members,
     class_name,
     classes,
-    is_scripts,
+    is_atom,
     items,
     module_of,
 )
-from ftrain.runtime.state.values.walker import closure_scope, is_atom, parts_of_code
+from ftrain.runtime.script.syntax import last_name
 
 # The hooks of the trainers that have a built-in adapter, in the order of their calls.
 STEP_HOOKS = (
@@ -86,7 +75,7 @@ class ScriptAnalysis:
             (loop, self.scopes[one.scope])
             for one in look.loops
             if one.scope in self.scopes and not has_trainer
-            for loop in _loops_around(one.line, self.scopes[one.scope])
+            for loop in loops_around(self.scopes[one.scope].nodes, one.line)
         ]
         # A loop over callbacks may call begin_step(), and be only a part of the step.
         ends = (_END_STEP in self._liveness.of_loop(*one).may_read for one in self._loops)
@@ -217,7 +206,7 @@ class ScriptAnalysis:
         found: set[Name] = set()
         for one in (one for one in self.look.loops if one.scope in self.scopes):
             scope = self.scopes[one.scope]
-            end = max([one.line, *(n.end_lineno or 0 for n in _loops_around(one.line, scope))])
+            end = max([one.line, *(n.end_lineno or 0 for n in loops_around(scope.nodes, one.line))])
             later = [n for n in scope.nodes if isinstance(n, ast.stmt) and n.lineno > end]
             found |= self._liveness.of_block(sorted(later, key=lambda n: n.lineno), scope).may_read
         return found
@@ -329,13 +318,6 @@ def _library_uses(owner: Owner, attribute: str) -> bool:
 
 def _yields(scope: Scope) -> bool:
     return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in scope.nodes)
-
-
-def _loops_around(line: int, scope: Scope) -> list[ast.For | ast.While]:
-    """The loops that contain ``line``, innermost first."""
-    loops = [node for node in scope.nodes if isinstance(node, ast.For | ast.While)]
-    around = [loop for loop in loops if loop.lineno <= line <= (loop.end_lineno or line)]
-    return sorted(around, key=lambda loop: -loop.lineno)
 
 
 def _when_unset(scope: Scope) -> Iterator[ast.AST]:

@@ -12,7 +12,6 @@ from copy import copy
 from functools import cached_property
 from types import FunctionType
 
-from ftrain.runtime.extensions.checks.unsaved.values import own_classes
 from ftrain.runtime.script.flow.analysis import (
     EPOCH_HOOKS,
     STATE_METHODS,
@@ -21,9 +20,12 @@ from ftrain.runtime.script.flow.analysis import (
 )
 from ftrain.runtime.script.flow.influence import Influence
 from ftrain.runtime.script.flow.mentions import Mentions, names_in
-from ftrain.runtime.script.flow.program import Program, last_name, words
-from ftrain.runtime.script.objects import class_members, classes, is_scripts, module_of
-from ftrain.runtime.state.user.kept_objects import functions_of
+from ftrain.runtime.script.flow.program import Program, words
+from ftrain.runtime.script.functions import functions_of
+from ftrain.runtime.script.look import own_classes
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import class_members, classes, module_of
+from ftrain.runtime.script.syntax import last_name
 
 _OF_STEPS = {name for hooks in (*STEP_HOOKS, *EPOCH_HOOKS) for name in hooks.split()}
 # Attributes through which the frameworks' own code reaches the script's and a library's.

@@ -8,30 +8,22 @@ from __future__ import annotations
 
 import ast
 import builtins
-import linecache
 import re
 import sys
-import warnings
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ftrain.runtime.script.flow.program import chain, last_name, mutates, words
-from ftrain.runtime.script.objects import (
-    attributes,
-    class_members,
-    class_name,
-    classes,
-    globals_of,
-    is_scripts,
-    module_of,
-)
-from ftrain.runtime.script.syntax import children_of, nodes_in
-from ftrain.runtime.state.user.loop_variables import local_variables
+from ftrain.runtime.script.flow.program import mutates, words
+from ftrain.runtime.script.frames import local_names, local_variables
+from ftrain.runtime.script.functions import closure_of
+from ftrain.runtime.script.loop import loops_around
+from ftrain.runtime.script.modules import globals_of, is_scripts
+from ftrain.runtime.script.objects import attributes, class_members, class_name, classes, module_of
+from ftrain.runtime.script.source import File, definitions_of, file_of
+from ftrain.runtime.script.syntax import chain, last_name, nodes_in
 
 _LEVELS = "debug|info|success|warn|warning|warning_once|info_once|error|exception|critical|log"
 _WRITES = "write|writelines|flush|close"
@@ -94,123 +86,6 @@ _READING_METHODS = {
 _READING_METHODS |= {"get", "get_last_lr", "get_rank", "join", "format"}
 _TRAINING = {"train", "step", "backward", "forward", "fit", "update"}
 _DEPTH_MAX = 12  # of variables and calls that are followed
-_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
-_Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
-_Scope = _Definition | _Comprehension | ast.ClassDef
-_Declaration = ast.Global | ast.Nonlocal
-_files: dict[str, tuple[list[str], File]] = {}  # by path, with the lines that were parsed
-
-
-# ---- the syntax of a file
-
-
-class File:
-    """A file's syntax tree, with the places that define functions and bind names."""
-
-    def __init__(self, tree: ast.Module) -> None:
-        self.tree = tree
-        self.parents: dict[ast.AST, ast.AST] = {}
-        # By their first line and their name.  One line may have several lambdas.
-        self.definitions: dict[tuple[int, str], list[ast.AST]] = defaultdict(list)
-        self.bindings: dict[str, list[Any]] = defaultdict(list)
-        self.uses: dict[str, list[ast.Name]] = defaultdict(list)
-        self.stores: dict[str, list[ast.Attribute]] = defaultdict(list)  # by the attribute's name
-        self._shared: set[tuple[ast.AST, str]] = set()  # by ``global`` or ``nonlocal``
-        self._scopes: dict[ast.AST, ast.AST] = {}
-        self._homes: dict[tuple[str, ast.AST], ast.AST] = {}
-        nodes: list[ast.AST] = [tree]
-        for node in nodes:  # in the order of ast.walk
-            for child in children_of(node):
-                self.parents[child] = node
-                nodes.append(child)
-            self._note(node)
-
-    def _note(self, node: ast.AST) -> None:
-        if isinstance(node, ast.Name):
-            (self.bindings if isinstance(node.ctx, ast.Store) else self.uses)[node.id].append(node)
-            return
-        if isinstance(node, ast.FunctionDef):
-            first = node.decorator_list[0].lineno if node.decorator_list else node.lineno
-            self.definitions[first, node.name] = [node]
-        if isinstance(node, ast.Lambda):
-            self.definitions[node.lineno, "<lambda>"].append(node)
-        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            self.stores[node.attr].append(node)
-        elif isinstance(node, _Declaration):
-            self._shared.update((self.scope_of(node), name) for name in node.names)
-        elif isinstance(node, ast.alias):
-            self.bindings[node.asname or node.name.partition(".")[0]].append(node)
-        elif isinstance(node, ast.arg):
-            self.bindings[node.arg].append(node)
-        elif name := getattr(node, "name", None):  # a definition, or what follows ``as``
-            self.bindings[name].append(node)
-
-    def around(self, node: ast.AST) -> Iterator[ast.AST]:
-        """The nodes that contain this one, from the inside, without the module."""
-        while (node := self.parents.get(node, self.tree)) is not self.tree:
-            yield node
-
-    def scope_of(self, node: ast.AST) -> ast.AST:
-        """The innermost function, class or comprehension around the node; or else the module."""
-        if node not in self._scopes:
-            scopes = (one for one in self.around(node) if isinstance(one, _Scope))
-            self._scopes[node] = next(scopes, self.tree)
-        return self._scopes[node]
-
-    def home_of(self, name: str, scope: ast.AST) -> ast.AST:
-        """The scope whose variable this name means in ``scope``."""
-        if (name, scope) not in self._homes:
-            self._homes[name, scope] = self._find_home(name, scope)
-        return self._homes[name, scope]
-
-    def _find_home(self, name: str, scope: ast.AST) -> ast.AST:
-        binds = any(self.scope_of(one) is scope for one in self.bindings[name])
-        if scope is self.tree or (binds and (scope, name) not in self._shared):
-            return scope
-        outer = self.scope_of(scope)
-        while isinstance(outer, ast.ClassDef):
-            outer = self.scope_of(outer)
-        return self.home_of(name, outer)
-
-
-def file_of(path: str, variables: Mapping[str, Any]) -> File:
-    """The file of some code whose globals are ``variables``.  It is empty if it can't be read."""
-    lines = linecache.getlines(path, dict(variables) if path[:1] == "<" else None)
-    # linecache returns the same list until it reads the file again.
-    if path not in _files or _files[path][0] is not lines:
-        _files[path] = lines, _file("".join(lines))
-    return _files[path][1]
-
-
-def definitions_of(function: FunctionType) -> tuple[ast.AST, ...]:
-    """The function's syntax: several nodes if lambdas share a line, and none without a source."""
-    code = function.__code__
-    file = file_of(code.co_filename, function.__globals__)
-    return tuple(file.definitions[code.co_firstlineno, code.co_name])
-
-
-def forget_files() -> None:
-    """Free the syntax trees."""
-    _file.cache_clear()
-    _files.clear()
-
-
-@lru_cache(64)
-def _file(source: str) -> File:
-    with warnings.catch_warnings(action="ignore"):  # Python has shown them already
-        try:
-            return File(ast.parse(source))
-        except SyntaxError:  # the file is being edited
-            return File(ast.parse(""))
-
-
-def closure_of(function: FunctionType) -> dict[str, Any]:
-    """The variables that the function takes from those around it, as far as they are set."""
-    found = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # it is not set yet
-            found[name] = cell.cell_contents
-    return found
 
 
 def may_train(nodes: Iterable[ast.AST]) -> bool:
@@ -281,15 +156,14 @@ class Names:
     @classmethod
     def of_frame(cls, frame: FrameType, scope: ast.AST, loops: tuple[ast.AST, ...]) -> Names:
         """The names in the ``loops`` of a running function or module, whose syntax is ``scope``."""
-        code = frame.f_code
-        unset = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars))
-        file = file_of(code.co_filename, frame.f_globals)
+        unset = dict.fromkeys(local_names(frame))
+        file = file_of(frame.f_code.co_filename)
         return cls(file, frame.f_globals, scope, unset | local_variables(frame), loops=loops)
 
     @classmethod
     def of_function(cls, function: FunctionType, scope: ast.AST, owner: object = None) -> Names:
         """The names of a function, whose syntax is ``scope``.  ``owner`` is a method's object."""
-        file = file_of(function.__code__.co_filename, function.__globals__)
+        file = file_of(function.__code__.co_filename)
         live = dict.fromkeys(function.__code__.co_freevars) | closure_of(function)
         known = None if owner is None else _Object(type(owner), owner)
         return cls(file, function.__globals__, scope, live, known)
@@ -408,7 +282,7 @@ class Names:
             around = list(self.file.around(binding))
             is_inside = any(one in around for one in self.loops or [self.scope])
             is_later = 0 < line <= binding.lineno or self.file.scope_of(binding) is not home
-            is_repeated = any(_is_loop_at(one, line) for one in around)
+            is_repeated = bool(loops_around(around, line))
             if is_inside or (is_unset and (is_later or is_repeated)):
                 found.append(binding)
         return found
@@ -534,7 +408,7 @@ class Names:
             yield from _followed([holder], f".{name}")
         elif issubclass(holder.kind, ModuleType):
             variables = globals_of(holder.value)
-            file = file_of(str(variables.get("__file__")), variables)
+            file = file_of(str(variables.get("__file__")))
             names = Names(file, variables, file.tree, depth=self.depth + 1)
             yield from names._variable(name, file.tree)
         else:
@@ -570,7 +444,7 @@ class Names:
         members = (member for one in own for member in class_members(one).values())
         files = {self.file: self.module}
         for one in (member for member in members if type(member) is FunctionType):
-            files.setdefault(file_of(one.__code__.co_filename, one.__globals__), one.__globals__)
+            files.setdefault(file_of(one.__code__.co_filename), one.__globals__)
         kinds = _own_classes(holder.kind)
         for file, variables in files.items():
             names = Names(file, variables, file.tree, owner=holder, depth=self.depth + 1)
@@ -642,7 +516,3 @@ def _own_classes(kind: type) -> set[str]:
 def _imported(name: str) -> _Meaning:
     module = sys.modules.get(name)
     return _Object(ModuleType, module) if module and is_scripts(name) else _Library((name,))
-
-
-def _is_loop_at(node: ast.AST, line: int) -> bool:
-    return isinstance(node, ast.For | ast.While) and node.lineno <= line <= (node.end_lineno or 0)

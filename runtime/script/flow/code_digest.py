@@ -11,21 +11,16 @@ from typing import Any
 
 import xxhash
 
-from ftrain.runtime.script.flow.callees import (
-    Names,
-    definitions_of,
-    file_of,
-    forget_files,
-    may_train,
-)
+from ftrain.runtime.script.flow.callees import Names, may_train
 from ftrain.runtime.script.flow.influence import is_logging
-from ftrain.runtime.script.flow.program import chain, last_name, mutates, words
-from ftrain.runtime.script.syntax import children_of, nodes_in
+from ftrain.runtime.script.flow.program import mutates, words
+from ftrain.runtime.script.loop import AnyLoop, loops_around
+from ftrain.runtime.script.source import definitions_of, file_of, forget_files
+from ftrain.runtime.script.syntax import chain, children_of, has_line, last_name, nodes_in
 
 _RETURN_LOSS = {"forward", "training_step", "compute_loss"}
 _SESSION_LOOPS = {"steps", "epochs", "begin_step"}
 _BLOCKS = {"body", "orelse", "finalbody", "handlers", "cases"}  # the fields that hold statements
-_Loop = ast.For | ast.While
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,11 +61,11 @@ def code_of(function: FunctionType, *, released: bool = False, owner: object = N
 
 def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
     """The loops that a frame is in or has over a Session, but for those around ``set_up_line``."""
-    tree = file_of(frame.f_code.co_filename, frame.f_globals).tree
+    tree = file_of(frame.f_code.co_filename).tree
     around = [one for one in nodes_in(tree) if _is_function_at(one, frame)]
     scope = around[-1] if around else tree
     loops = _outer_loops(scope, set_up_line)
-    current = [one for one in loops if _contains(one, frame.f_lineno)]
+    current = loops_around(loops, frame.f_lineno)
     if not current:
         return None
     nodes = tuple(one for one in loops if one in current or _is_over_session(one))
@@ -83,26 +78,22 @@ def forget_sources() -> None:
     _code.cache_clear()
 
 
-def _contains(node: ast.stmt, line: int) -> bool:
-    return node.lineno <= line <= (node.end_lineno or node.lineno)
-
-
 def _is_function_at(node: ast.AST, frame: FrameType) -> bool:
     is_named = isinstance(node, ast.FunctionDef) and node.name == frame.f_code.co_name
-    return is_named and isinstance(node, ast.stmt) and _contains(node, frame.f_lineno)
+    return is_named and isinstance(node, ast.stmt) and has_line(node, frame.f_lineno)
 
 
-def _outer_loops(node: ast.AST, set_up_line: int) -> list[_Loop]:
-    found: list[_Loop] = []
+def _outer_loops(node: ast.AST, set_up_line: int) -> list[AnyLoop]:
+    found: list[AnyLoop] = []
     for child in ast.iter_child_nodes(node):
-        if isinstance(child, _Loop) and not _contains(child, set_up_line):
+        if isinstance(child, AnyLoop) and not has_line(child, set_up_line):
             found.append(child)
         elif not isinstance(child, ast.FunctionDef | ast.ClassDef | ast.expr):
             found += _outer_loops(child, set_up_line)
     return found
 
 
-def _is_over_session(loop: _Loop) -> bool:
+def _is_over_session(loop: AnyLoop) -> bool:
     calls = (one for one in nodes_in(loop) if isinstance(one, ast.Call))
     return any(last_name(one.func) in _SESSION_LOOPS for one in calls)
 

@@ -19,15 +19,14 @@ from ftrain.runtime.script.flow.program import (
     Name,
     Program,
     Scope,
-    chain,
     container,
     is_self,
-    last_name,
     mutates,
     named_attribute,
     paired,
     words,
 )
+from ftrain.runtime.script.syntax import chain, last_name
 
 _EFFECT: Name = ("", "effect")
 _LOGGERS_EFFECT: Name = ("", "effect in a logging function")

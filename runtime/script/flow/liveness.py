@@ -12,12 +12,12 @@ from ftrain.runtime.script.flow.program import (
     Scope,
     container,
     is_self,
-    last_name,
     mutates,
     named_attribute,
     paired,
     words,
 )
+from ftrain.runtime.script.syntax import last_name
 
 _RESETS = {"clear", "zero_", "fill_", "fill", "copy_", "seed", "manual_seed", "reset"}
 _RESETS |= {"normal_", "uniform_", "set_state", "setstate", "load_state_dict"}

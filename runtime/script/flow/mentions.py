@@ -14,17 +14,10 @@ from functools import partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ftrain.runtime.extensions.checks.unsaved.values import own_classes
-from ftrain.runtime.script.objects import (
-    PARTS_MAX,
-    attributes,
-    class_members,
-    globals_of,
-    is_scripts,
-    items,
-)
-from ftrain.runtime.state.user.kept_objects import functions_of
-from ftrain.runtime.state.values.walker import is_atom, parts_of_code
+from ftrain.runtime.script.functions import functions_of, parts_of_code
+from ftrain.runtime.script.look import own_classes
+from ftrain.runtime.script.modules import globals_of, is_scripts
+from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, is_atom, items
 
 _VISITS_MAX = 200_000
 _ITEMS_MAX = 256  # of a container; a longer one holds data

@@ -7,15 +7,17 @@ Nothing is known of types.  ``self.x`` is the attribute of that class and its re
 from __future__ import annotations
 
 import ast
-import linecache
 import re
-import warnings
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
+
+from ftrain._compat import moved_names
+from ftrain.runtime.script.source import tree_of_module
+from ftrain.runtime.script.syntax import last_name
 
 Name = tuple[str, str]
 """A scope and a variable in it, or "." plus a family of classes, and an attribute."""
@@ -53,7 +55,7 @@ class Program:
         self.bindings: dict[Name, list[ast.expr | None]] = defaultdict(list)  # None: not known
         self._bases: dict[str, list[str]] = {}
         self._families: dict[str, set[str]] = defaultdict(set)  # that set an attribute
-        trees = {str(one.get("__name__")): _parse(one) for one in modules}
+        trees = {str(one.get("__name__")): tree_of_module(one) for one in modules}
         classes = [n for tree in trees.values() for n in _classes(tree.body)]
         self._bases = {one.name: [last_name(base) for base in one.bases] for one in classes}
         for module, tree in trees.items():
@@ -179,15 +181,6 @@ class Program:
                 self.bindings[scope.key, parameter].append(None)
 
 
-def _parse(module: Mapping[str, Any]) -> ast.Module:
-    lines = linecache.getlines(str(module.get("__file__")), dict(module))
-    with warnings.catch_warnings(action="ignore"):  # Python has shown them already
-        try:
-            return ast.parse("".join(lines))
-        except SyntaxError:  # the file is being edited
-            return ast.parse("")
-
-
 def _imports(scopes: Iterable[Scope], modules: Collection[str]) -> Iterator[tuple[Name, Name]]:
     """Each global that is imported from one of ``modules``, and its name there; "": the module."""
 
@@ -257,21 +250,6 @@ def is_self(node: ast.AST) -> bool:
     return isinstance(node, ast.Name) and node.id == "self"
 
 
-def last_name(node: ast.AST | None) -> str:
-    """The name of a variable or an attribute; "" for other nodes."""
-    return node.id if isinstance(node, ast.Name) else str(getattr(node, "attr", ""))
-
-
-def chain(node: ast.AST) -> Iterator[ast.Name | ast.Attribute]:
-    """The named parts of an expression such as ``a.b[0].c()``, from the last to the first."""
-    while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
-        if isinstance(node, ast.Attribute):
-            yield node
-        node = node.func if isinstance(node, ast.Call) else node.value
-    if isinstance(node, ast.Name):
-        yield node
-
-
 def container(node: ast.AST) -> ast.AST:
     """What a write into ``node`` changes: ``a.b`` for ``a.b[0].data`` and for ``a.b.mul_(2)``."""
     while True:
@@ -293,3 +271,6 @@ def mutates(method: str) -> bool:
 def words(name: str) -> set[str]:
     """The words of an identifier, in lower case."""
     return {word.lower() for word in _WORDS.findall(name)}
+
+
+__getattr__ = moved_names(__name__)

@@ -18,6 +18,7 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.value_types import set_attributes
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.script.functions import is_set_by_class
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import generator_digest, is_generator
 from ftrain.runtime.state.user.held_values import HeldValue
@@ -26,7 +27,6 @@ from ftrain.runtime.state.user.kept_objects import (
     can_store,
     has_state,
     is_kept_in_parts,
-    is_set_by_class,
     kept_parts,
 )
 

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 from argparse import Namespace
 from collections.abc import Iterator
 from enum import Enum
-from functools import cached_property, partialmethod
-from types import CodeType, FunctionType, SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.value_types import class_kind, take_apart
+from ftrain.runtime.script.modules import is_outside_site_packages
 from ftrain.runtime.script.objects import (
     CONTAINERS,
     attributes,
     class_members,
-    classes,
     defines,
-    is_outside_site_packages,
     items,
     module_of,
 )
@@ -87,45 +85,12 @@ def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
                 pending.append((f"{path}{name}.", part))
 
 
-def is_set_by_class(kind: type, name: str) -> bool:
-    """Whether one of its methods or properties assigns an attribute of that name."""
-    members = (member for base in classes(kind) for member in class_members(base).values())
-    codes = (code for member in members for code in _codes(member))
-    operations = (op for one in codes if name in one.co_names for op in dis.get_instructions(one))
-    return any(one.opname == "STORE_ATTR" and one.argval == name for one in operations)
-
-
-def functions_of(member: Any) -> list[FunctionType]:
-    """The functions behind a member of a class, also those that a decorator has wrapped."""
-    kind = type(member)
-    found = [member]
-    if issubclass(kind, property):
-        found = [member.fget, member.fset]
-    elif issubclass(kind, staticmethod | classmethod):
-        found = [member.__func__]
-    elif issubclass(kind, cached_property | partialmethod):
-        found = [member.func]
-    for one in found:
-        inner = vars(one).get("__wrapped__") if type(one) is FunctionType else None
-        found += [inner] * (inner is not None and all(inner is not seen for seen in found))
-    return [one for one in found if type(one) is FunctionType]
-
-
-def code_in(code: CodeType) -> Iterator[CodeType]:
-    """``code``, and that of the functions, classes and comprehensions inside it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from code_in(constant)
-
-
-def _codes(member: Any) -> list[CodeType]:
-    return [code for one in functions_of(member) for code in code_in(one.__code__)]
-
-
 def _is_record(kind: type) -> bool:
     return kind is SimpleNamespace or kind is Namespace or defines(kind, "__dataclass_fields__")
 
 
 def _package(kind: type) -> str:
     return module_of(kind).partition(".")[0]
+
+
+__getattr__ = moved_names(__name__)

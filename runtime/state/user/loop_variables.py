@@ -6,13 +6,11 @@ back in place keeps its later value.
 
 from __future__ import annotations
 
-import inspect
-import sys
-from collections.abc import Container, Iterable, Iterator, Sequence
-from types import FrameType
-from typing import Any
+from collections.abc import Container, Iterable, Sequence
 
-from ftrain.runtime.script.objects import is_scripts, packages_of
+from ftrain._compat import moved_names
+from ftrain.runtime.script.frames import global_variables, script_frames, variables_by_scope
+from ftrain.runtime.script.objects import packages_of
 from ftrain.runtime.script.temporaries import temporaries
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Budget, Change, Reading, Walker
@@ -49,8 +47,8 @@ class LoopVariables:
         now = _read(saved, self._values.keys(), self._attributes)
         changes = {key: self._values[key].compare(reading) for key, reading in now.items()}
         found = [key for key, change in changes.items() if change is not Change.SAME]
-        if found and (frame := next(script_frames(inspect.currentframe()), None)) is not None:
-            scope, harmless = list(_scopes(frame))[-1], temporaries(frame)
+        if found and (frame := next(script_frames(), None)) is not None:
+            scope, harmless = list(variables_by_scope(frame))[-1], temporaries(frame)
             found = [
                 (where, name) for where, name in found if where != scope or name not in harmless
             ]
@@ -66,9 +64,9 @@ def _read(
 ) -> dict[_Key, Reading]:
     """Read the script's variables, except the kept ones, which a restore sets."""
     found, skipped = dict[_Key, object](), {*map(id, saved), *KEPT.held()}
-    for frame in script_frames(inspect.currentframe()):
-        skipped.add(id(frame.f_globals))
-        for scope, variables in _scopes(frame).items():
+    for frame in script_frames():
+        skipped.add(id(global_variables(frame)))
+        for scope, variables in variables_by_scope(frame).items():
             for name, value in list(variables.items()):
                 if name[:1] != "_" and (names is None or (scope, name) in names):
                     found[scope, name] = value
@@ -81,34 +79,4 @@ def _read(
     return dict(zip(found, walker.of_each(found.values()), strict=True))
 
 
-def _scopes(frame: FrameType) -> dict[str, dict[str, Any]]:
-    """The frame's variables by scope, innermost scope last."""
-    module = str(frame.f_globals.get("__name__"))
-    scopes = {module: frame.f_globals}
-    if frame.f_code.co_flags & inspect.CO_OPTIMIZED or frame.f_locals is not frame.f_globals:
-        scopes[f"{module}:{frame.f_code.co_qualname}"] = local_variables(frame)
-    return scopes
-
-
-def script_frames(frame: FrameType | None) -> Iterator[FrameType]:
-    """The function with the loop, and those that called it unless they are a library's."""
-    has_loop = True
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        wraps_loop = frame.f_code.co_flags & inspect.CO_GENERATOR  # such as a progress bar
-        passed = wraps_loop or module == "contextlib" or module.startswith("ftrain.")
-        if not passed and (has_loop or is_scripts(module)):
-            has_loop = False
-            yield frame
-        frame = frame.f_back
-
-
-def local_variables(frame: FrameType) -> dict[str, Any]:
-    """Copy a frame's locals, and clear its own copy, which pins tensors before Python 3.13."""
-    shown, code = frame.f_locals, frame.f_code
-    found = dict(shown)
-    unshared = sys.getrefcount(shown) <= 3  # the frame's, ours, the argument: no locals() is held
-    if type(shown) is dict and code.co_flags & inspect.CO_OPTIMIZED and unshared:
-        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            shown.pop(name, None)
-    return found
+__getattr__ = moved_names(__name__)

@@ -15,7 +15,8 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.codec import Item, is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.checkpoint.tensors import tensor_view
-from ftrain.runtime.script.objects import attributes, is_outside_site_packages
+from ftrain.runtime.script.modules import is_outside_site_packages
+from ftrain.runtime.script.objects import attributes
 from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.state.values.samples import has_memory
 from ftrain.runtime.state.values.walker import Budget, Holds, Walker, holds_state

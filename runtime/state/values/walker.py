@@ -7,15 +7,13 @@ iterator, keeps no tensor alive, and waits for no GPU.
 from __future__ import annotations
 
 import array
-import functools
 import io
 import itertools
 import marshal
 import sys
 from argparse import Namespace
 from collections import UserDict, UserList
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, Flag, auto
 from pathlib import PurePath
@@ -27,6 +25,7 @@ import torch
 import xxhash
 from torch.nn import Module
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.runtime.script.budget import (
@@ -35,19 +34,21 @@ from ftrain.runtime.script.budget import (
     TENSOR_UNITS,
     Allowance,
 )
+from ftrain.runtime.script.functions import CODE, Globals, closure_scope, code_name, parts_of_code
+from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
+    ATOMS,
     CONTAINERS,
     GENERATORS,
+    MODULE_ATTRIBUTES,
     Identity,
     attributes,
-    class_members,
     class_name,
     classes,
     defines,
     generator_state,
-    globals_of,
+    is_atom,
     is_loader,
-    is_scripts,
     items,
     module_of,
     packages_of,
@@ -62,8 +63,6 @@ from ftrain.runtime.state.values.watch import (
     view_module,
 )
 
-ATOMS = frozenset({type(None), bool, int, float, str, bytes})
-MODULE_ATTRIBUTES = frozenset(vars(Module()))
 _RESTORED = ("TrainerState", "TrainerControl")  # of Trainer and Lightning, by their adapters
 _STEPS_MODULE = "ftrain.runtime.step.shared_steps"
 _NUMBERS = ATOMS - {str, bytes}
@@ -511,13 +510,6 @@ _VIEWS: dict[object, tuple[View, ...]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Globals:
-    """The variables of one of the script's Python modules."""
-
-    variables: Mapping[str, Any]
-
-
 def _known_reader(kind: type) -> Callable[[Walker, Any, int], None]:
     if (known := _readers.get(id(kind))) is None:
         if len(_readers) > _CLASSES_MAX:  # a script may create a class in each step
@@ -555,11 +547,6 @@ def _has_own_attributes(container: type) -> bool:
     return id(container) not in _CONTAINER_IDS and is_scripts(module_of(container))
 
 
-def is_atom(value: object) -> bool:
-    """Whether it is None, or a built-in number or string."""
-    return id(type(value)) in _ATOM_IDS
-
-
 def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
     """Whether an instance's attributes count.  A loader's position belongs to its iterator."""
     bases = set(map(id, classes(kind)))
@@ -571,49 +558,9 @@ def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
     return is_record or defines(kind, "state_dict") or is_own(module_of(kind))
 
 
-CODE = (type, FunctionType, MethodType, functools.partial)
-
-
-def code_name(value: Any) -> str:
-    """The qualified name of a class, function or method; "" for a partial."""
-    if issubclass(type(value), type):
-        return class_name(value)
-    function = value.__func__ if type(value) is MethodType else value
-    return function.__qualname__ if type(function) is FunctionType else ""
-
-
 def view_method(method: MethodType) -> Collection[Any]:
     """View a method's function, which decides its name."""
     return (method.__func__,) if type(method.__func__) is FunctionType else ()
 
 
-def closure_scope(function: FunctionType) -> str:
-    """The module and the name of the function whose variables it refers to."""
-    outer = function.__code__.co_qualname.rpartition(".<locals>.")[0]
-    return f"{function.__globals__.get('__name__')}:{outer}"
-
-
-def parts_of_code(value: Any) -> dict[str, Any]:
-    """What a class or a function of the script holds, or what a method or a partial is bound to."""
-    kind = type(value)
-    if kind is MethodType:
-        return {"__self__": value.__self__, "__func__": value.__func__}
-    if issubclass(kind, functools.partial):
-        return {name: vars(functools.partial)[name].__get__(value) for name in _PARTIAL}
-    if kind is not FunctionType:
-        own = (one for one in reversed(classes(value)) if is_scripts(module_of(one)))
-        members = (pair for one in own for pair in class_members(one).items())
-        return {name: member for name, member in members if not name.startswith(("__", "_abc_"))}
-    found = {name: part for name, part in vars(value).items() if name == "__wrapped__"}
-    if is_scripts(str(value.__globals__.get("__name__"))):
-        code, defaults = value.__code__, value.__defaults__ or ()
-        found = {"__globals__": Globals(value.__globals__), **vars(value)}
-        found |= zip(code.co_varnames[: code.co_argcount][::-1], defaults[::-1], strict=False)
-        found |= value.__kwdefaults__ or {}
-        for name, cell in zip(code.co_freevars, value.__closure__ or (), strict=True):
-            with suppress(ValueError):  # not assigned yet
-                found[name] = cell.cell_contents
-    return found
-
-
-_PARTIAL = ("func", "args", "keywords")
+__getattr__ = moved_names(__name__)

@@ -19,14 +19,8 @@ from typing import Any, Generic, TypeVar
 import torch
 import xxhash
 
-from ftrain.runtime.script.objects import (
-    PARTS_MAX,
-    attributes,
-    class_members,
-    classes,
-    globals_of,
-    items,
-)
+from ftrain.runtime.script.modules import globals_of
+from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, classes, items
 
 View = Callable[[Any], Collection[Any]]
 """Returns some parts of an object: the same objects in each call, until it changes."""

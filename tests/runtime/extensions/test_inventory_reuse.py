@@ -156,7 +156,7 @@ class Program:
 def start(tmp_path, monkeypatch, quick_sessions):
     """Only the script's own function counts as the loop, as if nothing had called it."""
     frames = values.script_frames
-    monkeypatch.setattr(values, "script_frames", lambda frame: islice(frames(frame), 1))
+    monkeypatch.setattr(values, "script_frames", lambda: islice(frames(), 1))
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "late_helpers.py").write_text("count = 0")
 

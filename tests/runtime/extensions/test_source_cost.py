@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from ftrain.runtime.script import source
 from ftrain.runtime.script.flow import callees
 from ftrain.runtime.script.flow.code_digest import code_of, forget_sources
 from ftrain.runtime.script.syntax import nodes_in
@@ -45,9 +46,9 @@ def model(tmp_path, monkeypatch):
 
 def test_only_files_that_can_make_a_statement_idle_are_read_and_each_once(model, monkeypatch):
     read = []
-    file = callees._file
+    file = source._indexed
     with monkeypatch.context() as counting:
-        counting.setattr(callees, "_file", lambda source: read.append(source) or file(source))
+        counting.setattr(source, "_indexed", lambda text: read.append(text) or file(text))
         code_of(model.forward)
         code_of(model.plain)
     assert read == [FILES["cost_model"], FILES["cost_logs"]]

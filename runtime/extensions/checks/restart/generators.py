@@ -19,11 +19,11 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.device import default_gpu_generators
+from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import (
     GENERATORS,
     attributes,
     class_name,
-    globals_of,
     is_loader,
     items,
     module_of,

@@ -26,30 +26,25 @@ from ftrain.runtime.extensions.checks.restart.generators import find_generators,
 from ftrain.runtime.extensions.checks.restart.positions import position_of
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach, Visits
-from ftrain.runtime.extensions.checks.unsaved.values import (
-    INSTANCES_MAX,
-    Key,
-    Look,
-    is_metric,
-    look_at,
-    own_classes,
-)
+from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
 from ftrain.runtime.script.budget import ATOMS_PER_UNIT
-from ftrain.runtime.script.objects import PARTS_MAX, class_name, is_scripts, items, subscript
+from ftrain.runtime.script.look import Key, Look, is_metric, own_classes
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import (
+    MODULE_ATTRIBUTES,
+    PARTS_MAX,
+    class_name,
+    is_atom,
+    items,
+    subscript,
+)
 from ftrain.runtime.state.loading.resume_notes import BUFFER
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.fp8 import is_fp8_layer
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.kept_objects import can_keep
-from ftrain.runtime.state.values.walker import (
-    MODULE_ATTRIBUTES,
-    Budget,
-    Holds,
-    Reading,
-    Walker,
-    is_atom,
-)
+from ftrain.runtime.state.values.walker import Budget, Holds, Reading, Walker
 from ftrain.runtime.state.values.watch import (
     Run,
     Runs,

@@ -33,16 +33,17 @@ from ftrain.runtime.extensions.checks.unsaved.library_objects import (
     modules_to_read,
     reads_own_writes,
 )
-from ftrain.runtime.extensions.checks.unsaved.values import Key, is_plain, own_classes
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
 from ftrain.runtime.script.flow.influence import is_near_now, names_time
 from ftrain.runtime.script.flow.program import Name
-from ftrain.runtime.script.objects import attributes, items, module_of, source_of
+from ftrain.runtime.script.functions import closure_scope
+from ftrain.runtime.script.look import Key, is_plain, own_classes
+from ftrain.runtime.script.objects import attributes, is_atom, items, module_of, source_of
 from ftrain.runtime.state.loading.resume_notes import Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user.kept_objects import is_kept_in_parts, kept_parts
-from ftrain.runtime.state.values.walker import Holds, Reading, closure_scope, is_atom
+from ftrain.runtime.state.values.walker import Holds, Reading
 
 _ADAPTED = {"torchtitan"}  # its adapter saves its state; the other trainers are not looked into
 _SCALARS = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT

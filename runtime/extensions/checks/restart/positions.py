@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import dis
 import gc
 import itertools
-from functools import lru_cache
-from types import CodeType, GeneratorType
+from types import GeneratorType
 from typing import Any
 
-from ftrain.runtime.state.user.loop_variables import local_variables
+from ftrain.runtime.script.bytecode import incremented_variables
+from ftrain.runtime.script.frames import local_variables
 from ftrain.runtime.state.values.walker import COUNTED
 
 _COUNTERS = set(map(id, (*COUNTED, itertools.count)))
@@ -28,17 +27,9 @@ def position_of(generator: Any) -> list[Any]:
             if not one.gi_suspended or one.gi_frame is None:
                 continue
             variables = local_variables(one.gi_frame)
-            counters = map(variables.get, _incremented(one.gi_code))
+            counters = map(variables.get, incremented_variables(one.gi_code))
             found += (counter for counter in counters if type(counter) is int)
         for part in gc.get_referents(one):
             found += [part] * (id(type(part)) in _COUNTERS)
             pending += [part] * (id(type(part)) in _WRAPPERS)
     return found
-
-
-@lru_cache(maxsize=64)
-def _incremented(code: CodeType) -> list[str]:
-    """The local variables that it changes with ``+=``."""
-    pairs = itertools.pairwise(dis.get_instructions(code))
-    stores = (b for a, b in pairs if a.argrepr == "+=" and b.opname.startswith("STORE_FAST"))
-    return sorted({one.argrepr.partition(",")[0] for one in stores})

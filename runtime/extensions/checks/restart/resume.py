@@ -34,7 +34,7 @@ from ftrain.runtime.extensions.checks.restart.lost_values import Suspect, Suspec
 from ftrain.runtime.extensions.checks.restart.reads import ReadWatch
 from ftrain.runtime.extensions.checks.restart.results import ValuesResult
 from ftrain.runtime.extensions.checks.restart.wording import CHARACTERS_MAX, STOP_CHARACTERS_MAX
-from ftrain.runtime.script.objects import has_met_installed_module
+from ftrain.runtime.script.modules import has_met_installed_module
 from ftrain.runtime.state.loading.resume_notes import BUFFER, NOTES, Note, Severity
 from ftrain.runtime.state.optimizers.optimizer_state import first_state
 from ftrain.runtime.state.run_state import RunState

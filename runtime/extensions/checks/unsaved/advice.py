@@ -10,15 +10,16 @@ from types import FunctionType
 import torch
 
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
-from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Look, Owner, is_plain
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis, is_code
-from ftrain.runtime.script.objects import attributes, defines, is_scripts, module_of
+from ftrain.runtime.script.functions import is_set_by_class
+from ftrain.runtime.script.look import HeldObject, Look, Owner, is_plain
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import attributes, defines, module_of
 from ftrain.runtime.state.user.kept_objects import (
     can_keep,
     can_store,
     has_state,
     is_kept_in_parts,
-    is_set_by_class,
     kept_parts,
 )
 

@@ -30,7 +30,8 @@ from ftrain.runtime.extensions.checks.unsaved.storable import (
     holds_arrays,
     rebuilt,
 )
-from ftrain.runtime.script.objects import is_scripts, module_of
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import module_of
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.models.nested import Captured
 from ftrain.runtime.state.tensors.sharding import reshard

@@ -17,9 +17,10 @@ from ftrain.runtime.extensions.checks.unsaved.advice import advice_for, warning
 from ftrain.runtime.extensions.checks.unsaved.findings import Findings, Sample, differs
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects, modules_to_read
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX
-from ftrain.runtime.extensions.checks.unsaved.values import Key, Look, is_metric, look_at
+from ftrain.runtime.extensions.checks.unsaved.values import look_at
 from ftrain.runtime.extensions.replicas.identity import group_of
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis
+from ftrain.runtime.script.look import Key, Look, is_metric
 from ftrain.runtime.script.objects import attributes, items
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.tensor_parts import storage_of

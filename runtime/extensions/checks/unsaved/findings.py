@@ -16,24 +16,14 @@ import numpy as np
 import torch
 
 from ftrain.runtime.extensions.checks.unsaved.library_objects import reads_own_writes
-from ftrain.runtime.extensions.checks.unsaved.values import (
-    HeldObject,
-    Key,
-    Owner,
-    is_plain,
-    own_classes,
-)
 from ftrain.runtime.script.flow.analysis import STATE_METHODS, ScriptAnalysis
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
 from ftrain.runtime.script.flow.influence import names_time
-from ftrain.runtime.script.flow.program import Name, last_name
-from ftrain.runtime.script.objects import (
-    class_members,
-    classes,
-    defines,
-    is_scripts,
-    module_of,
-)
+from ftrain.runtime.script.flow.program import Name
+from ftrain.runtime.script.look import HeldObject, Key, Owner, is_plain, own_classes
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import class_members, classes, defines, module_of
+from ftrain.runtime.script.syntax import last_name
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Change, Holds, Reading
 

@@ -17,26 +17,26 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Key, Look
 from ftrain.runtime.script.flow.liveness import Liveness
 from ftrain.runtime.script.flow.program import Program
+from ftrain.runtime.script.look import HeldObject, Key, Look
+from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
     CONTAINERS,
     GENERATORS,
+    MODULE_ATTRIBUTES,
     PARTS_MAX,
     attributes,
     class_name,
     classes,
     defines,
-    globals_of,
+    is_atom,
     is_loader,
-    is_scripts,
     items,
     module_of,
     subscript,
 )
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their objects run the training, and ftrain or its adapters save what matters of them.
 _MACHINERY: tuple[str, ...] = ("ftrain", "accelerate", "deepspeed", "torchtitan", "megatron")

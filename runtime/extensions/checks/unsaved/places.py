@@ -18,19 +18,20 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftrain.runtime.extensions.checks.unsaved.changes import Tensors
 from ftrain.runtime.extensions.checks.unsaved.storable import is_record
-from ftrain.runtime.extensions.checks.unsaved.values import own_classes
+from ftrain.runtime.script.look import own_classes
+from ftrain.runtime.script.modules import is_outside_site_packages
 from ftrain.runtime.script.objects import (
+    ATOMS,
+    MODULE_ATTRIBUTES,
     attributes,
     classes,
     defines,
-    is_outside_site_packages,
     module_of,
 )
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor, reshard
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.values.walker import ATOMS, MODULE_ATTRIBUTES
 
 _DEPTH_MAX = 3
 _ATTRIBUTES_MAX = 512  # of one object

@@ -20,7 +20,9 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.extensions.checks.unsaved.values import Key, Look, Owner, own_classes
+from ftrain.runtime.script.functions import CODE, Globals, closure_scope, code_name, parts_of_code
+from ftrain.runtime.script.look import Key, Look, Owner, own_classes
+from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
     CONTAINERS,
     GENERATORS,
@@ -29,24 +31,14 @@ from ftrain.runtime.script.objects import (
     class_name,
     classes,
     defines,
-    globals_of,
-    is_scripts,
+    is_atom,
     items,
     module_of,
     packages_of,
     subscript,
 )
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.values.walker import (
-    CODE,
-    Globals,
-    closure_scope,
-    code_name,
-    holds_state,
-    is_atom,
-    parts_of_code,
-    view_method,
-)
+from ftrain.runtime.state.values.walker import holds_state, view_method
 from ftrain.runtime.state.values.watch import (
     DICT_VIEWS,
     Run,

@@ -23,10 +23,10 @@ from ftrain.checkpoint.formats.value_types import (
     set_attributes,
 )
 from ftrain.comms.errors import StateError
+from ftrain.runtime.script.objects import ATOMS
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor
 from ftrain.runtime.state.user.user_state import ValueCheck
-from ftrain.runtime.state.values.walker import ATOMS
 
 _ITEMS_MAX = 20_000  # each takes a microsecond or two of every step
 _NUMBERS_PER_ITEM = 16

@@ -2,140 +2,43 @@
 
 from __future__ import annotations
 
-import inspect
 import random
 import sys
-from argparse import Namespace
-from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Iterator
 from itertools import islice
-from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.script.budget import Allowance
+from ftrain._compat import moved_names
+from ftrain.runtime.script.frames import (
+    function_name,
+    global_variables,
+    is_function,
+    line_of,
+    local_scope,
+    local_variables,
+    module_name,
+    script_frames,
+)
+from ftrain.runtime.script.look import FRAMEWORKS, Key, Look, Loop, Owner, is_plain, own_classes
 from ftrain.runtime.script.objects import (
-    PARTS_MAX,
     attributes,
     class_name,
-    classes,
     defines,
-    globals_of,
-    is_scripts,
+    is_atom,
     items,
     module_of,
-    packages_of,
 )
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.user.loop_variables import local_variables, script_frames
-from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
-# Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
-_FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
-_FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
-_FRAMEWORKS |= {"lightning_fabric", "transformer_engine", "megatron", *sys.stdlib_module_names}
-_TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
 INSTANCES_MAX = 256  # of one class, in an inventory
 _VALUES_MAX = 16384  # of a look, after which it takes no further object's attributes
-_UNITS = 1 << 15  # of work, for reading the values of a look
-_UNITS_PER_LAYER = 32  # more, which suffices for about four unregistered copies of the models
 _ITEMS_MAX = 256  # of one container of registered objects
 _DATA_ITEMS_MAX = 32  # of one container in the data
-
-Key = tuple[Any, str]
-"""A scope or an owner's id, and a name."""
-
-
-@dataclass(frozen=True, slots=True)
-class Loop:
-    """A function of the script that is on the stack, and the line that it has reached."""
-
-    scope: str
-    line: int
-
-
-@dataclass(slots=True)
-class Owner:
-    """An object whose attributes are looked at."""
-
-    value: Any
-    saved: bool  # whether its own methods for saving are called
-    variable: tuple[str, str] | None = None  # through which it was found
-    path: str = ""  # an expression for it in that variable's scope
-    parent: tuple[int, str] | None = None  # the owner and attribute that hold it
-    label: str = ""  # identifies it in any process
-
-
-@dataclass(slots=True)
-class HeldObject:
-    """A library's object, or a container of such, that ``attribute`` of a layer leads to."""
-
-    value: Any
-    layer: Module
-    attribute: str
-    path: str  # from the layer's class
-
-
-@dataclass(slots=True)
-class Look:
-    """What there is between two steps."""
-
-    loops: list[Loop] = field(default_factory=list)  # innermost first
-    modules: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # their globals
-    owners: dict[int, Owner] = field(default_factory=dict)
-    values: dict[Key, Any] = field(default_factory=dict)
-    held_objects: dict[str, HeldObject] = field(default_factory=dict)  # by label
-    held: dict[Key, Any] = field(default_factory=dict)  # their attributes, by label and name
-    saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
-    data: set[int] = field(default_factory=set)  # those of the loader and its parts
-    user: set[int] = field(default_factory=set)  # those in session.state
-    # The attributes of a Trainer subclass that are saved automatically: holder's id, and name.
-    covered: set[tuple[int, Any]] = field(default_factory=set)
-    models: set[str] = field(default_factory=set)  # names that hold a module
-    sessions: set[str] = field(default_factory=set)  # names that hold the Session
-    layers: list[Module] = field(default_factory=list)  # all of the registered models
-    loader: Any = None
-    has_trainer: bool = False
-    left_out: list[str] = field(default_factory=list)  # labels of what a limit has cut short
-
-    def allowance(self) -> Allowance:
-        """The work that reading the values may take.  Of the script, only the models raise it."""
-        return Allowance(_UNITS + _UNITS_PER_LAYER * len(self.layers))
-
-    def first_parts(self, parts: Mapping[str, Any], label: str) -> dict[str, Any]:
-        """As many attributes or variables as one object may add.  More are noted as left out."""
-        if len(parts) > PARTS_MAX:
-            self.left_out.append(label)
-        return dict(islice(parts.items(), PARTS_MAX))
-
-    def is_restored(self, value: object) -> bool:
-        """Whether a restore sets this object."""
-        return id(value) in self.saved or id(value) in self.data or id(value) in self.user
-
-    def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
-        """Add an object and its attributes, which it returns."""
-        kind, key = type(owner.value), id(owner.value)
-        self.owners[key] = owner
-        for name in map(module_of, own_classes(kind)):
-            if name in sys.modules and name not in self.modules:
-                self.modules[name] = globals_of(sys.modules[name])
-        found = self.first_parts(attributes(owner.value, PARTS_MAX + 1), owner.label)
-        if issubclass(kind, Module):
-            self.models.update(islice(found["_modules"], PARTS_MAX))
-            found = {k: value for k, value in found.items() if not is_gathered_weight(value)}
-            found |= {k: found["_buffers"].get(k) for k in found["_non_persistent_buffers_set"]}
-        skipped = _TORCHS if issubclass(kind, Module | torch.optim.Optimizer) else ()
-        added = [
-            (name, value)
-            for name, value in found.items()
-            if not (name in skipped or (key, name) in KEPT.names or (key, name) in self.covered)
-        ]
-        self.values.update(((key, name), value) for name, value in added)
-        return added
 
 
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
@@ -143,7 +46,7 @@ def look_at(run: RunState, variables: Container[Key] | None = None, instances: i
 
     ``instances`` limits the number of objects of one class.
     """
-    look = Look()
+    look = Look(KEPT.names, is_gathered_weight)
     watched = _registered(look, run)
     for (scope, name), value in _variables(look):
         if variables is not None and (scope, name) not in variables:
@@ -194,20 +97,22 @@ def _registered(look: Look, run: RunState) -> dict[int, Owner]:
 
 
 def _variables(look: Look) -> Iterator[tuple[tuple[str, str], Any]]:
-    for frame in script_frames(inspect.currentframe()):
-        module, code = str(frame.f_globals.get("__name__")), frame.f_code
-        if module.partition(".")[0] in _FRAMEWORKS:
+    for frame in script_frames():
+        module = module_name(frame)
+        if module.partition(".")[0] in FRAMEWORKS:
             continue
         scopes = {}
+        if is_function(frame):
+            scopes[local_scope(frame)] = local_variables(frame)
         if module not in look.modules:
-            scopes[module] = look.first_parts(frame.f_globals, module)
-        look.modules[module], scope = frame.f_globals, module
-        if code.co_flags & inspect.CO_OPTIMIZED:
-            scopes = {(scope := f"{module}:{code.co_qualname}"): local_variables(frame), **scopes}
-        look.loops.append(Loop(scope, frame.f_lineno))
+            scopes[module] = look.first_parts(global_variables(frame), module)
+        look.modules[module] = global_variables(frame)
+        look.loops.append(
+            Loop(local_scope(frame) if is_function(frame) else module, line_of(frame))
+        )
         for scope, variables in scopes.items():
             yield from (((scope, k), v) for k, v in variables.items() if not k.startswith("__"))
-        if module == "__main__" and code.co_name == "<module>":
+        if module == "__main__" and function_name(frame) == "<module>":
             return  # what has started the script is no part of it
 
 
@@ -233,29 +138,6 @@ def is_driver(value: object) -> bool:
     """Whether it is what ``ftrain.attach`` registers."""
     kind = type(value)
     return module_of(kind).startswith("ftrain.runtime.integrations.") and defines(kind, "watched")
-
-
-def own_classes(kind: type) -> list[type]:
-    """The class and its bases, without those of the frameworks; none for a metric."""
-    packages = [(one, module_of(one).partition(".")[0]) for one in classes(kind)]
-    if any(package == "torchmetrics" for _, package in packages):
-        return []
-    return [one for one, package in packages if package not in _FRAMEWORKS]
-
-
-def is_metric(value: object) -> bool:
-    """Whether it is one of torchmetrics, which only collects what is logged."""
-    return issubclass(type(value), Module) and "torchmetrics" in packages_of(type(value))
-
-
-def is_plain(value: object) -> bool:
-    """Whether it is a namespace or one of the script's objects, with no ``state_dict``."""
-    kind = type(value)
-    if is_atom(value) or issubclass(kind, type | tuple | dict | list | torch.Tensor):
-        return False
-    known = issubclass(kind, SimpleNamespace | Namespace)
-    own = known or (is_scripts(module_of(kind)) and not defines(kind, "__next__"))
-    return own and not defines(kind, "state_dict")
 
 
 def _each(objects: Iterable[Any]) -> Iterator[Any]:
@@ -296,3 +178,6 @@ def _parts(value: object) -> Iterable[Any]:
     kind = type(value)
     skipped = issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict
     return () if skipped else islice(attributes(value, _ITEMS_MAX).values(), _ITEMS_MAX)
+
+
+__getattr__ = moved_names(__name__)

@@ -28,7 +28,7 @@ import xxhash
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.comms.errors import StateError
 from ftrain.comms.host.source_files import is_own_file
-from ftrain.runtime.state.user.kept_objects import code_in
+from ftrain.runtime.script.bytecode import code_in
 
 _NUMBERS = frozenset({type(None), bool, int, float, complex})
 _PATH_CHARACTERS_MAX = 4096

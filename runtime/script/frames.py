@@ -1,0 +1,122 @@
+"""Finds the script's frames on the calling thread's stack, and reads their variables.
+
+A *scope* is the name under which ftrain knows a set of variables in every process: the module's
+name for globals, and ``module:function`` for locals.  Callers must not keep a frame beyond their
+own call, because it keeps the script's tensors alive.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from ftrain.runtime.script.modules import is_scripts
+
+
+def callers() -> Iterator[FrameType]:
+    """The frames of the calling thread, from the function that iterates this outwards."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def script_frames() -> Iterator[FrameType]:
+    """The frame with the training loop, and then the script's own functions that led to it.
+
+    The first one is the innermost function outside ftrain, even if it belongs to a library.
+    Generators are skipped, because they only wrap the steps, as a progress bar does.
+    """
+    is_first = True
+    for frame in callers():
+        module = module_name(frame)
+        if is_generator(frame) or module == "contextlib" or module.startswith("ftrain."):
+            continue
+        if is_first or is_scripts(module):
+            is_first = False
+            yield frame
+
+
+def loop_frame() -> FrameType | None:
+    """The frame that iterates the generator from which this is called, directly or not.
+
+    Generators that wrap that generator are skipped.
+    """
+    has_met_generator = False
+    for frame in callers():
+        if is_generator(frame):
+            has_met_generator = True
+        elif has_met_generator:
+            return frame
+    return None
+
+
+def is_generator(frame: FrameType) -> bool:
+    """Whether the frame belongs to a generator."""
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def is_function(frame: FrameType) -> bool:
+    """Whether the frame belongs to a function, and not to the body of a module or a class."""
+    return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+
+
+def module_name(frame: FrameType) -> str:
+    """The name of the module whose code the frame runs."""
+    return str(frame.f_globals.get("__name__"))
+
+
+def function_name(frame: FrameType) -> str:
+    """The qualified name of the frame's function, or ``<module>``."""
+    return frame.f_code.co_qualname
+
+
+def local_scope(frame: FrameType) -> str:
+    """The scope of the frame's local variables."""
+    return f"{module_name(frame)}:{function_name(frame)}"
+
+
+def line_of(frame: FrameType) -> int:
+    """The line that the frame has reached."""
+    return frame.f_lineno
+
+
+def global_variables(frame: FrameType) -> dict[str, Any]:
+    """The globals of the frame's module.  This is the live dict, not a copy."""
+    return frame.f_globals
+
+
+def local_variables(frame: FrameType) -> dict[str, Any]:
+    """A copy of the frame's local variables."""
+    frames_copy = frame.f_locals
+    variables = dict(frames_copy)
+    # Before Python 3.13, reading f_locals leaves a copy in the frame, which keeps tensors alive
+    # after the script has dropped them.  Clear it, unless the script holds it from locals().
+    # The three references are the frame's, ours, and the argument of getrefcount().
+    is_unshared = sys.getrefcount(frames_copy) <= 3
+    if type(frames_copy) is dict and is_function(frame) and is_unshared:
+        for name in local_names(frame):
+            frames_copy.pop(name, None)
+    return variables
+
+
+def local_names(frame: FrameType) -> tuple[str, ...]:
+    """The names of a function's local variables, including those that have no value yet."""
+    code = frame.f_code
+    return *code.co_varnames, *code.co_cellvars, *code.co_freevars
+
+
+def visible_variables(frame: FrameType) -> dict[str, Any]:
+    """A copy of the globals and locals that the frame's code can read."""
+    return frame.f_globals | local_variables(frame)
+
+
+def variables_by_scope(frame: FrameType) -> dict[str, dict[str, Any]]:
+    """The frame's globals and then its locals, if it has any, each under its scope."""
+    scopes = {module_name(frame): frame.f_globals}
+    if is_function(frame) or frame.f_locals is not frame.f_globals:
+        scopes[local_scope(frame)] = local_variables(frame)
+    return scopes

@@ -1,0 +1,108 @@
+"""Looks into the script's functions without calling them: closures, defaults and globals."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from types import FunctionType, MethodType
+from typing import Any
+
+from ftrain.runtime.script.bytecode import sets_attribute
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import class_members, class_name, classes, module_of
+
+CODE = (type, FunctionType, MethodType, functools.partial)
+"""The types of the values that :func:`parts_of_code` takes."""
+
+_PARTIAL_FIELDS = ("func", "args", "keywords")
+
+
+@dataclass(frozen=True, slots=True)
+class Globals:
+    """The variables of one of the script's Python modules, as a part of its functions."""
+
+    variables: Mapping[str, Any]
+
+
+def module_of_function(function: FunctionType) -> str:
+    """The module that has the function's code.  ``functools.wraps`` does not change this answer."""
+    return str(function.__globals__.get("__name__"))
+
+
+def own_scope(function: FunctionType) -> str:
+    """The scope of the function's local variables, as ``module:function``."""
+    return f"{module_of_function(function)}:{function.__code__.co_qualname}"
+
+
+def closure_scope(function: FunctionType) -> str:
+    """The scope of the function's closure: that of the function in which it was defined."""
+    outer = function.__code__.co_qualname.rpartition(".<locals>.")[0]
+    return f"{module_of_function(function)}:{outer}"
+
+
+def closure_of(function: FunctionType) -> dict[str, Any]:
+    """The values of the function's closure by name, without variables that have no value yet."""
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):
+            variables[name] = cell.cell_contents
+    return variables
+
+
+def code_name(value: Any) -> str:
+    """The qualified name of a class, function or method; "" for a partial."""
+    if issubclass(type(value), type):
+        return class_name(value)
+    function = value.__func__ if type(value) is MethodType else value
+    return function.__qualname__ if type(function) is FunctionType else ""
+
+
+def parts_of_code(value: Any) -> dict[str, Any]:
+    """The values that a class, function, method or partial holds, by name.
+
+    Of a library's class or function, it returns only what a decorator has wrapped.
+    """
+    kind = type(value)
+    if kind is MethodType:
+        return {"__self__": value.__self__, "__func__": value.__func__}
+    if issubclass(kind, functools.partial):
+        return {name: vars(functools.partial)[name].__get__(value) for name in _PARTIAL_FIELDS}
+    if kind is not FunctionType:
+        own_bases = (base for base in reversed(classes(value)) if is_scripts(module_of(base)))
+        members = (pair for base in own_bases for pair in class_members(base).items())
+        return {name: member for name, member in members if not name.startswith(("__", "_abc_"))}
+    if not is_scripts(module_of_function(value)):
+        return {name: part for name, part in vars(value).items() if name == "__wrapped__"}
+    parameters = value.__code__.co_varnames[: value.__code__.co_argcount]
+    defaults = value.__defaults__ or ()
+    parts = {"__globals__": Globals(value.__globals__), **vars(value)}
+    # The defaults belong to the last parameters.
+    parts |= zip(parameters[::-1], defaults[::-1], strict=False)
+    parts |= value.__kwdefaults__ or {}
+    return parts | closure_of(value)
+
+
+def functions_of(member: Any) -> list[FunctionType]:
+    """The functions behind a method or a property, also those that a decorator has wrapped."""
+    kind = type(member)
+    candidates = [member]
+    if issubclass(kind, property):
+        candidates = [member.fget, member.fset]
+    elif issubclass(kind, staticmethod | classmethod):
+        candidates = [member.__func__]
+    elif issubclass(kind, functools.cached_property | functools.partialmethod):
+        candidates = [member.func]
+    for candidate in candidates:
+        wrapped = vars(candidate).get("__wrapped__") if type(candidate) is FunctionType else None
+        if wrapped is not None and all(wrapped is not known for known in candidates):
+            candidates.append(wrapped)
+    return [candidate for candidate in candidates if type(candidate) is FunctionType]
+
+
+def is_set_by_class(kind: type, name: str) -> bool:
+    """Whether a method or a property of the class assigns an attribute of this name."""
+    members = (member for base in classes(kind) for member in class_members(base).values())
+    functions = (function for member in members for function in functions_of(member))
+    return any(sets_attribute(function.__code__, name) for function in functions)
