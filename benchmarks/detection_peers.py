@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 
 from ftrain.comms.protocol.diagnosis_messages import TelemetryReport
-from ftrain.launch.common.telemetry_log import read_telemetry
+from ftrain.launch.common.run_files.telemetry_log import read_telemetry
 
 Alarm = tuple[float, str, tuple[int, ...]]  # time, "hang" or "slow", ranks
 TIMEOUT_S = 1.9  # a little less than ftrain's, whose restart ends the record

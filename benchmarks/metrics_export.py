@@ -19,7 +19,7 @@ from statistics import mean, median, stdev
 
 from common import FTRAIN, ROOT, Record, launched, print_table, write_results
 
-from ftrain.launch.common.children import children_of
+from ftrain.launch.common.processes.children import children_of
 
 
 def scrape(port: int) -> float:

@@ -47,7 +47,7 @@ from common import (
 from loss_model import Failure, Job, adaptive_loss_s, best_fixed_loss_s, random_failures
 
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.formatting import age_text
+from ftrain.launch.common.output.formatting import age_text
 from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE
 from ftrain.launch.reporting.schedule import schedule_text
 from ftrain.launch.reporting.status import read_status

@@ -4,8 +4,8 @@ Read ``durable.py`` first, then ``publisher.py``. Each snapshot manager writes i
 (``snapshot/flush.py``). The coordinator then writes the manifest and deletes old checkpoints
 through ``Publisher``, which the standalone backend, the DCP writer, the importer and an agent's
 rescue use too. A job writes only through its claim on the directory, and
-``launch/common/copied_runs.py`` keeps a copied run out of it. On a full disk, any writer deletes
-what ``expendable.py`` lists, and tries again.
+``launch/common/checkpoints/copied_runs.py`` keeps a copied run out of it. On a full disk, any
+writer deletes what ``expendable.py`` lists, and tries again.
 
 Checkpoints:
 

@@ -27,8 +27,30 @@ _NEW_PARENTS = {
     ): "directives effects node roster transitions",
     ("launch", "launch.agent"): "output reaper",
     ("launch", "launch.cli"): "doctor inject prune reproducibility transfer",
-    ("launch", "launch.common"): (
-        "console fleet_job fleet_store joining remote_copies run_directory script"
+    ("launch", "launch.common.coordination"): "fleet_job fleet_store",
+    ("launch", "launch.common.object_store"): "remote_copies",
+    ("launch", "launch.common.output"): "console",
+    ("launch", "launch.common.run_files"): "run_directory",
+    ("launch", "launch.common.validation"): "joining script",
+    ("launch.common", "launch.common.checkpoints"): (
+        "checkpoint_location own_checkpoints restorable"
+    ),
+    ("launch.common", "launch.common.cluster"): "devices hardware slurm",
+    ("launch.common", "launch.common.coordination"): (
+        "fleet_job fleet_store job_store leader_address"
+    ),
+    ("launch.common", "launch.common.object_store"): "remote_copies shared_transfer upload_orders",
+    ("launch.common", "launch.common.output"): (
+        "console formatting host_names notifications terminal"
+    ),
+    ("launch.common", "launch.common.processes"): (
+        "children command_channel heartbeat shared_segments"
+    ),
+    ("launch.common", "launch.common.run_files"): (
+        "earlier_run events run_directory status_file telemetry_log waits"
+    ),
+    ("launch.common", "launch.common.validation"): (
+        "arguments health_command joining launchers parity_groups script size_limits"
     ),
     ("launch", "launch.coordinator.features"): "progress",
     ("launch.coordinator", "launch.coordinator.features"): (
@@ -167,7 +189,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.advice": ("launch.coordinator.features.checkpoint_interval",),
     "launch.agent": ("launch.agent.node_agent",),
     "launch.checkpoints": ("launch.cli.checkpoints",),
-    "launch.children": ("launch.common.children",),
+    "launch.children": ("launch.common.processes.children",),
     "launch.contract": ("launch.agent.rank_environment",),
     "launch.coordinator": ("launch.coordinator.job_coordinator",),
     "launch.coordinator.nodes": ("launch.coordinator.features.node_changes",),
@@ -184,9 +206,9 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.news": ("launch.coordinator.notifier",),
     "launch.own_process": ("launch.supervisor.subreaper",),
     "launch.patience": ("launch.agent.timeouts",),
-    "launch.place": ("launch.common.checkpoint_location",),
-    "launch.protection": ("launch.common.parity_groups",),
-    "launch.pulse": ("launch.common.heartbeat",),
+    "launch.place": ("launch.common.checkpoints.checkpoint_location",),
+    "launch.protection": ("launch.common.validation.parity_groups",),
+    "launch.pulse": ("launch.common.processes.heartbeat",),
     "launch.rank_main": ("launch.worker.rank_main", "launch.worker.program"),
     "launch.rank_watch": ("launch.agent.rank_monitor",),
     "launch.ranks": ("launch.agent.ranks",),
@@ -202,7 +224,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.vanished": ("launch.coordinator.checkpoints",),
     "launch.versions": ("launch.cli.inspection",),
     "launch.waits": ("launch.agent.timeouts",),
-    "launch.words": ("launch.common.formatting",),
+    "launch.words": ("launch.common.output.formatting",),
     "launch.worker.rank_main": ("launch.worker.rank_main", "launch.worker.program"),
     "launch.worker.script_imports": ("launch.worker.script_imports", "_compat.scanning"),
     "launch.worker_link": ("launch.agent.fork_server_client",),

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.common.events import (
+from ftrain.launch.common.run_files.events import (
     parse_event,
 )
 from ftrain.launch.reporting.status import SavedStatus

@@ -30,10 +30,10 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.agent.oversized import post_what_fits
-from ftrain.launch.common.leader_address import coordinator_channel
+from ftrain.launch.common.checkpoints.save_messages import SaveOrder
+from ftrain.launch.common.coordination.leader_address import coordinator_channel
+from ftrain.launch.common.object_store.upload_orders import UploadCancel, UploadOrder
 from ftrain.launch.common.records.relay import RecordsOffer
-from ftrain.launch.common.save_messages import SaveOrder
-from ftrain.launch.common.upload_orders import UploadCancel, UploadOrder
 
 _RECONNECT_S_MIN, _RECONNECT_S_MAX = 0.02, 0.5
 _NOTICES_MAX = 100  # kept while there is no coordinator

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 
 from ftrain.comms.files.background import FileQueue
 from ftrain.launch.agent.nvml import Nvml, Usage
-from ftrain.launch.common.formatting import size_text
+from ftrain.launch.common.output.formatting import size_text
 
 _POLL_S = 0.05
 _NOTICE_S = 1.0  # a longer wait is shown

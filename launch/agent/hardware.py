@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import HardwareFinding
-from ftrain.launch.common.hardware import INFINIBAND, GpuReader, read_ports
+from ftrain.launch.common.cluster.hardware import INFINIBAND, GpuReader, read_ports
 from ftrain.recovery.protocol.hardware import GpuState, PortState, gpus_of_job
 from ftrain.recovery.protocol.membership.node import Phase
 

@@ -10,7 +10,7 @@ from ftrain.comms.environment import inherited_environment
 from ftrain.comms.host.process import describe_exit
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.agent.reaper import Reaper
-from ftrain.launch.common.health_command import health_arguments
+from ftrain.launch.common.validation.health_command import health_arguments
 
 _NODE_VARIABLE = "FTRAIN_NODE"
 _READ_BYTES = 1 << 20  # more than a pipe holds

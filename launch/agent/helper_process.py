@@ -14,7 +14,7 @@ from ftrain.comms.host.process import describe_exit
 from ftrain.comms.transport import local
 from ftrain.comms.transport.links import LocalLink
 from ftrain.launch.agent.reaper import Reaper
-from ftrain.launch.common.cannot_start import crash_loop_text
+from ftrain.launch.common.processes.cannot_start import crash_loop_text
 
 _HEALTHY_S = 10.0  # having lived so long, its death is no crash loop
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 5.0  # before the next start, in a crash loop

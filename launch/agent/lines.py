@@ -6,7 +6,7 @@ import math
 import re
 import time
 
-from ftrain.launch.common.terminal import bars_record
+from ftrain.launch.common.output.terminal import bars_record
 
 _LINE_BYTES_MAX = 1 << 16
 _UP = b"\x1b[A"

@@ -37,13 +37,13 @@ from ftrain.launch.agent.rescue import Rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.source_probe import SourceProbe
 from ftrain.launch.agent.uploader import Uploader
-from ftrain.launch.common.cannot_start import CannotStartError
-from ftrain.launch.common.fleet_job import END_SIGNAL
-from ftrain.launch.common.heartbeat import answer_heartbeats
-from ftrain.launch.common.host_names import own_name, with_hosts
-from ftrain.launch.common.parity_groups import rack_of
-from ftrain.launch.common.preemption import PREEMPTION_SIGNAL
-from ftrain.launch.common.shared_segments import remove_segments
+from ftrain.launch.common.cluster.preemption import PREEMPTION_SIGNAL
+from ftrain.launch.common.coordination.fleet_job import END_SIGNAL
+from ftrain.launch.common.output.host_names import own_name, with_hosts
+from ftrain.launch.common.processes.cannot_start import CannotStartError
+from ftrain.launch.common.processes.heartbeat import answer_heartbeats
+from ftrain.launch.common.processes.shared_segments import remove_segments
+from ftrain.launch.common.validation.parity_groups import rack_of
 from ftrain.recovery.node_file import NodeFile, write_node_file
 from ftrain.recovery.protocol.membership.effects import (
     AbortRanks,

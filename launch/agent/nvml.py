@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ftrain.launch.common.hardware import load_nvml
+from ftrain.launch.common.cluster.hardware import load_nvml
 
 
 @dataclass(frozen=True, slots=True)

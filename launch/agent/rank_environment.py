@@ -19,8 +19,8 @@ from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace
 from ftrain.configs.schema import FaultsConfig
-from ftrain.launch.common.devices import virtual_device
-from ftrain.launch.common.rank_logs import rank_log_directory
+from ftrain.launch.common.cluster.devices import virtual_device
+from ftrain.launch.common.run_files.rank_logs import rank_log_directory
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, Target
 from ftrain.recovery.injection.step_holds import uses_holds

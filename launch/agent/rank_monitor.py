@@ -28,7 +28,7 @@ from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.link_probe import LinkProbe
 from ftrain.launch.agent.ranks import RankGroup
-from ftrain.launch.common.terminal import debugger_active
+from ftrain.launch.common.output.terminal import debugger_active
 from ftrain.recovery.observer import Observer, read_stack
 from ftrain.recovery.protocol.watchdog import RESTART
 

@@ -52,8 +52,8 @@ from ftrain.launch.agent.slow_exits import SlowExits
 from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.standby import StandbyRanks
-from ftrain.launch.common.exits import exits_by_itself
-from ftrain.launch.common.shared_segments import remove_segments
+from ftrain.launch.common.processes.exits import exits_by_itself
+from ftrain.launch.common.processes.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
     RankAdopted,

@@ -18,8 +18,8 @@ from pathlib import Path
 from ftrain.comms.host.process import become_subreaper, start_module, stat_fields
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.agent.rank_helpers import may_flush
-from ftrain.launch.common.children import children_of, ended_child, signal_child
-from ftrain.launch.common.exits import POLL_S, ExitProgress, is_dumping_core, is_exiting
+from ftrain.launch.common.processes.children import children_of, ended_child, signal_child
+from ftrain.launch.common.processes.exits import POLL_S, ExitProgress, is_dumping_core, is_exiting
 
 OnEnd = Callable[[int], None]  # called with the wait status
 

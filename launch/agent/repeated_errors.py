@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 
 from ftrain.comms.job import JobSpec
-from ftrain.launch.common.rank_logs import without_own_frames
+from ftrain.launch.common.run_files.rank_logs import without_own_frames
 
 _HOLD_S = 3.0  # a rank that lives this long after its error has not failed of it
 _HELD_BYTES_MAX = 1 << 16

@@ -31,9 +31,9 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, TransferKind, VersionId
 from ftrain.comms.protocol.waits import TransferMeter, Wait, stall_limit
 from ftrain.comms.transport.channel import Channel, Identity, connect
-from ftrain.launch.common.events import WaitEvent
-from ftrain.launch.common.restorable import restorable
-from ftrain.launch.common.waits import WaitFile, WaitTracker
+from ftrain.launch.common.checkpoints.restorable import restorable
+from ftrain.launch.common.run_files.events import WaitEvent
+from ftrain.launch.common.run_files.waits import WaitFile, WaitTracker
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.membership.effects import Handover, PlanHandover

@@ -14,7 +14,7 @@ from ftrain.comms.driver import Driver
 from ftrain.launch.agent.gpu_memory import GpuMemory
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
 from ftrain.launch.agent.snapshots import NodeSnapshots
-from ftrain.launch.common.exits import POLL_S, ExitProgress, is_dumping_core
+from ftrain.launch.common.processes.exits import POLL_S, ExitProgress, is_dumping_core
 from ftrain.recovery.protocol.membership.node import NodeMember, Phase
 
 _SLOW_S = 1.0

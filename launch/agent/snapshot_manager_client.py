@@ -24,7 +24,7 @@ from ftrain.launch.agent.helper_process import HelperProcess
 from ftrain.launch.agent.rank_environment import place_of
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.timeouts import Timeouts
-from ftrain.launch.common.parity_groups import guard_groups, slots_for_parity
+from ftrain.launch.common.validation.parity_groups import guard_groups, slots_for_parity
 from ftrain.snapshot.protocol.memory_plan import LARGE_STATE
 from ftrain.snapshot.protocol.messages import (
     Drop,

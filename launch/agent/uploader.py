@@ -10,8 +10,8 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.reaper import Reaper
-from ftrain.launch.common.remote_copies import store_client, upload_files
-from ftrain.launch.common.upload_orders import (
+from ftrain.launch.common.object_store.remote_copies import store_client, upload_files
+from ftrain.launch.common.object_store.upload_orders import (
     UploadCancel,
     UploadHeartbeat,
     UploadOrder,

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.launch.common.checkpoint_location import follow_uploads, is_address
-from ftrain.launch.common.copied_runs import remote_conflict
+from ftrain.launch.common.checkpoints.checkpoint_location import follow_uploads, is_address
+from ftrain.launch.common.checkpoints.copied_runs import remote_conflict
 from ftrain.launch.supervisor.options import Parser
 from ftrain.runtime.integrations.interop.target import discard
 

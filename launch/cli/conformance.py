@@ -19,7 +19,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.host.process import python_command
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.launchers import launcher_of
+from ftrain.launch.common.validation.launchers import launcher_of
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments

@@ -14,9 +14,13 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.job import read_job
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DetectionConfig
-from ftrain.launch.common.events import VerdictEvent, event_fields
-from ftrain.launch.common.run_directory import group_directories, read_run_record
-from ftrain.launch.common.telemetry_log import TELEMETRY_FILE, read_telemetry, verdict_event
+from ftrain.launch.common.run_files.events import VerdictEvent, event_fields
+from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
+from ftrain.launch.common.run_files.telemetry_log import (
+    TELEMETRY_FILE,
+    read_telemetry,
+    verdict_event,
+)
 from ftrain.launch.supervisor.options import Parser
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules

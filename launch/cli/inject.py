@@ -12,7 +12,7 @@ from types import FrameType
 
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.configs.schema import public_name
-from ftrain.launch.common.run_directory import group_directories, read_run_record
+from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.injection.faults import parse_fault
 from ftrain.recovery.injection.injector import inject_now

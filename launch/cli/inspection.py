@@ -19,8 +19,8 @@ from ftrain.checkpoint.protocol.marks import Mark, MarkKind
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
-from ftrain.launch.common.checkpoint_location import copies_of, open_place, place_text
-from ftrain.launch.common.formatting import (
+from ftrain.launch.common.checkpoints.checkpoint_location import copies_of, open_place, place_text
+from ftrain.launch.common.output.formatting import (
     age_text,
     count_text,
     print_table,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ftrain.comms.environment import NOTIFY_URL_VARIABLE
 from ftrain.comms.errors import UsageError
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common.notifications import Run, notification
+from ftrain.launch.common.output.notifications import Run, notification
 from ftrain.launch.notify.receivers import DeliveryError, payload
 from ftrain.launch.supervisor.notifying import configured_receivers
 from ftrain.launch.supervisor.options import Parser, parse_launch

@@ -11,9 +11,9 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore, find_version
 from ftrain.comms.errors import UsageError
-from ftrain.launch.common.checkpoint_location import open_place, store_text
-from ftrain.launch.common.copied_runs import check_change
-from ftrain.launch.common.formatting import size_text
+from ftrain.launch.common.checkpoints.checkpoint_location import open_place, store_text
+from ftrain.launch.common.checkpoints.copied_runs import check_change
+from ftrain.launch.common.output.formatting import size_text
 
 
 @dataclass(frozen=True, slots=True)

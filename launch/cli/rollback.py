@@ -20,8 +20,13 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import Skip
-from ftrain.launch.common.checkpoint_location import copies_of, is_address, open_place, store_text
-from ftrain.launch.common.copied_runs import check_change, remote_conflict
+from ftrain.launch.common.checkpoints.checkpoint_location import (
+    copies_of,
+    is_address,
+    open_place,
+    store_text,
+)
+from ftrain.launch.common.checkpoints.copied_runs import check_change, remote_conflict
 from ftrain.runtime.extensions.trackers.history import forget_logged_values
 
 _RANGE = re.compile(r"([0-9]{1,18}):([0-9]{1,18})")

@@ -1,6 +1,6 @@
 """``ftrain save`` and ``ftrain stop``: put a request into a run directory, and wait for the result.
 
-``launch/common/user_requests.py`` describes the files.
+``launch/common/run_files/user_requests.py`` describes the files.
 """
 
 from __future__ import annotations
@@ -22,10 +22,15 @@ from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.cli.durations import seconds
-from ftrain.launch.common.run_directory import group_directories, read_run_record
-from ftrain.launch.common.status_file import Presence, Status, read_status_file
-from ftrain.launch.common.user_requests import Action, UserAnswer, UserRequest, requests_folder
-from ftrain.launch.common.waits import read_waits
+from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
+from ftrain.launch.common.run_files.status_file import Presence, Status, read_status_file
+from ftrain.launch.common.run_files.user_requests import (
+    Action,
+    UserAnswer,
+    UserRequest,
+    requests_folder,
+)
+from ftrain.launch.common.run_files.waits import read_waits
 from ftrain.launch.reporting.hosts import fleet_coordinator_up, read_hosts
 from ftrain.launch.supervisor.options import Parser
 

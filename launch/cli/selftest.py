@@ -14,7 +14,7 @@ from ftrain.comms.host.process import STOP_SIGNALS
 from ftrain.comms.transport.addresses import check_interfaces
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.formatting import age_text, size_text, table_text
+from ftrain.launch.common.output.formatting import age_text, size_text, table_text
 from ftrain.launch.selftest.results import Host, Report
 from ftrain.launch.selftest.run import Selftest
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch

@@ -14,9 +14,9 @@ from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.files.run_files import make_run_directory
-from ftrain.launch.common.checkpoint_location import is_address, new_place, open_place
-from ftrain.launch.common.copied_runs import check_change
-from ftrain.launch.common.formatting import parse_size, progress_bar, size_text
+from ftrain.launch.common.checkpoints.checkpoint_location import is_address, new_place, open_place
+from ftrain.launch.common.checkpoints.copied_runs import check_change
+from ftrain.launch.common.output.formatting import parse_size, progress_bar, size_text
 
 if TYPE_CHECKING:
     from ftrain.runtime.integrations.interop.outline import Item

@@ -16,8 +16,8 @@ from ftrain.comms.environment import (
     replace_environment,
     variable,
 )
-from ftrain.launch.common.arguments import command_text
-from ftrain.launch.common.command_channel import FINISHED, FoundJob, without_hooks
+from ftrain.launch.common.processes.command_channel import FINISHED, FoundJob, without_hooks
+from ftrain.launch.common.validation.arguments import command_text
 
 _SOCKET = variable(COMMAND_VARIABLE)
 _WAIT = f"import os, sys; sys.exit(os.read(int(sys.argv[1]), 1) != {FINISHED!r})"

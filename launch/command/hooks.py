@@ -22,7 +22,7 @@ from ftrain.comms.environment import (
 )
 from ftrain.launch.command.handover import hand_over, refuse
 from ftrain.launch.command.launchers import has_launcher, watch_launchers
-from ftrain.launch.common.command_channel import CHILD_REPORT, MARKER, FoundJob
+from ftrain.launch.common.processes.command_channel import CHILD_REPORT, MARKER, FoundJob
 from ftrain.runtime.base.patching.patches import Patches
 
 # An instance of one of these means training.  All but the optimizer come before the model.

@@ -17,7 +17,7 @@ from typing import Any
 from ftrain.comms.environment import current_environment, variable
 from ftrain.configs.parser.option_values import count_ranks
 from ftrain.launch.command.handover import hand_over, refuse
-from ftrain.launch.common.command_channel import LOCAL_RANK, FoundJob
+from ftrain.launch.common.processes.command_channel import LOCAL_RANK, FoundJob
 from ftrain.runtime.base.patching.patches import Patches
 
 _Call = Callable[..., Any]

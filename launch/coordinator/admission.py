@@ -5,8 +5,8 @@ from __future__ import annotations
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, Notice
 from ftrain.comms.transport.channel import Channel
-from ftrain.launch.common.host_names import own_name
-from ftrain.launch.common.joining import (
+from ftrain.launch.common.output.host_names import own_name
+from ftrain.launch.common.validation.joining import (
     COORDINATOR_HOST,
     HostDetails,
     JobBucket,

@@ -24,14 +24,14 @@ from ftrain.comms.files.background import briefly
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Skip, VersionId
-from ftrain.launch.common.direct_uploads import direct_retention
-from ftrain.launch.common.events import (
+from ftrain.launch.common.checkpoints.direct_uploads import direct_retention
+from ftrain.launch.common.checkpoints.restorable import restorable
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies
+from ftrain.launch.common.run_files.events import (
     PublishedEvent,
     WarningEvent,
     write_event,
 )
-from ftrain.launch.common.remote_copies import RemoteCopies
-from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.plan import DurableVersion

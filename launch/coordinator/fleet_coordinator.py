@@ -33,18 +33,18 @@ from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait
 from ftrain.comms.store.base import CoordinatorStore, Leader, Term
-from ftrain.launch.common.events import (
+from ftrain.launch.common.coordination.fleet_job import END_SIGNAL, FleetJob, read_fleet_job
+from ftrain.launch.common.coordination.fleet_store import open_store
+from ftrain.launch.common.output.notifications import EventNotifications, Run
+from ftrain.launch.common.processes.heartbeat import answer_heartbeats
+from ftrain.launch.common.run_files.events import (
     EVENTS_FILE,
     WaitEvent,
     write_event,
     write_fleet_notice,
 )
-from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, read_fleet_job
-from ftrain.launch.common.fleet_store import open_store
-from ftrain.launch.common.heartbeat import answer_heartbeats
-from ftrain.launch.common.notifications import EventNotifications, Run
-from ftrain.launch.common.status_file import FLEET_STATUS_FILE, StatusFile
-from ftrain.launch.common.waits import WaitFile, WaitTracker
+from ftrain.launch.common.run_files.status_file import FLEET_STATUS_FILE, StatusFile
+from ftrain.launch.common.run_files.waits import WaitFile, WaitTracker
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.recovery.injection.coordinator_hold import write_pid
 

@@ -14,7 +14,7 @@ from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinRequest
 from ftrain.comms.transport.channel import Channel
-from ftrain.launch.common.joining import (
+from ftrain.launch.common.validation.joining import (
     HostDetails,
     NodeRankAnswer,
     NodeRankRequest,

@@ -37,12 +37,12 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.pacing import batch_interval_s
 from ftrain.comms.timers import Ticker
 from ftrain.comms.transport.channel import Channel, Identity, serve
-from ftrain.launch.common.arguments import command_text
-from ftrain.launch.common.events import EVENTS_FILE, LaunchEvent, parse_event
-from ftrain.launch.common.heartbeat import answer_heartbeats
-from ftrain.launch.common.preemption import Preemption
-from ftrain.launch.common.save_messages import SaveRequest
-from ftrain.launch.common.user_requests import USER_STOP
+from ftrain.launch.common.checkpoints.save_messages import SaveRequest
+from ftrain.launch.common.cluster.preemption import Preemption
+from ftrain.launch.common.processes.heartbeat import answer_heartbeats
+from ftrain.launch.common.run_files.events import EVENTS_FILE, LaunchEvent, parse_event
+from ftrain.launch.common.run_files.user_requests import USER_STOP
+from ftrain.launch.common.validation.arguments import command_text
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.features.base import Features, JobFeature

@@ -21,9 +21,14 @@ from ftrain.comms.fleet.leader_file import read_leader
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodeState, Notice
 from ftrain.comms.store.base import CoordinatorStore, Leader, Term
-from ftrain.launch.common.fleet_job import END_SIGNAL
-from ftrain.launch.common.job_store import StoredJob, decode_job, open_job_store, settings_digest
-from ftrain.launch.common.leader_address import set_leader
+from ftrain.launch.common.coordination.fleet_job import END_SIGNAL
+from ftrain.launch.common.coordination.job_store import (
+    StoredJob,
+    decode_job,
+    open_job_store,
+    settings_digest,
+)
+from ftrain.launch.common.coordination.leader_address import set_leader
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.launch.coordinator.state import RecoveryState, RecoveryStore

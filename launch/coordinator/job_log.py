@@ -11,8 +11,8 @@ import msgspec
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.events import Event, TextEvent, write_event
-from ftrain.launch.common.notifications import EventNotifications, Run
+from ftrain.launch.common.output.notifications import EventNotifications, Run
+from ftrain.launch.common.run_files.events import Event, TextEvent, write_event
 from ftrain.launch.coordinator.nodes import HostNames
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.own_steps import OwnSteps

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import CTRL_C, RankFailure
-from ftrain.launch.common.earlier_run import new_run_advice
-from ftrain.launch.common.rank_logs import rank_log_directory
-from ftrain.launch.common.user_requests import USER_STOP
+from ftrain.launch.common.run_files.earlier_run import new_run_advice
+from ftrain.launch.common.run_files.rank_logs import rank_log_directory
+from ftrain.launch.common.run_files.user_requests import USER_STOP
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.membership.effects import EndJob

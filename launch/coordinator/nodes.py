@@ -9,8 +9,8 @@ from dataclasses import replace
 from ftrain._compat import moved_names
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodeReport, Notice
-from ftrain.launch.common.host_names import host_name, spans_hosts, with_hosts
-from ftrain.launch.common.joining import is_spread
+from ftrain.launch.common.output.host_names import host_name, spans_hosts, with_hosts
+from ftrain.launch.common.validation.joining import is_spread
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.membership.roster import RAISED_KINDS, failure_text
 

@@ -14,7 +14,7 @@ from ftrain.comms.files.background import FileQueue, off_loop
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.transport.channel import Channel
-from ftrain.launch.common.events import (
+from ftrain.launch.common.run_files.events import (
     write_notice,
 )
 from ftrain.launch.coordinator.repeats import RepeatedNotices

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol, TypeVar
 
 from ftrain.checkpoint.interval import Interval
-from ftrain.launch.common.events import (
+from ftrain.launch.common.run_files.events import (
     AuditEvent,
     CopiedEvent,
     Event,

@@ -12,7 +12,7 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
     RestartCheck,
 )
-from ftrain.launch.common.step_numbers import StepNumbers, names_step
+from ftrain.launch.common.output.step_numbers import StepNumbers, names_step
 from ftrain.recovery.protocol.membership.replay import Action
 from ftrain.recovery.protocol.membership.roster import RAISED_KINDS, error_line
 

@@ -36,7 +36,7 @@ from ftrain.comms.files.background import FileQueue
 from ftrain.comms.files.disk_faults import before_write
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.launch.common.events import EVENT_TYPES, parse_event
+from ftrain.launch.common.run_files.events import EVENT_TYPES, parse_event
 from ftrain.launch.coordinator.observations import OBSERVED_EVENTS, Observations
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.records import MembershipHard, StepDown

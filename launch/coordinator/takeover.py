@@ -17,7 +17,7 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.store.base import Leader
 from ftrain.comms.transport.addresses import parse_address
-from ftrain.launch.common.leader_address import announce_leader
+from ftrain.launch.common.coordination.leader_address import announce_leader
 
 _PERIOD_S = 0.25
 _CALLS_MAX = 64  # at a time

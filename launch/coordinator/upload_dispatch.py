@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.job import JobSpec
-from ftrain.launch.common.shared_transfer import COORDINATOR, FilesByNode, Move
-from ftrain.launch.common.upload_orders import (
+from ftrain.launch.common.object_store.shared_transfer import COORDINATOR, FilesByNode, Move
+from ftrain.launch.common.object_store.upload_orders import (
     UploadCancel,
     UploadHeartbeat,
     UploadOrder,

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.host.process import die_with_parent, is_alive, python_command
-from ftrain.launch.common.events import EVENTS_FILE
+from ftrain.launch.common.run_files.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.recovery.injection.injector import FAULTS_FILE
 from ftrain.recovery.node_file import read_node_files

@@ -20,7 +20,8 @@ from prometheus_client.registry import Collector
 import ftrain
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.protocol.messages import CheckOutcome, FailureKind, RestoreLevel
-from ftrain.launch.common.events import (
+from ftrain.launch.common.coordination.leader_address import coordinates_here
+from ftrain.launch.common.run_files.events import (
     EVENTS_FILE,
     CopiedEvent,
     CopyFailedEvent,
@@ -30,7 +31,6 @@ from ftrain.launch.common.events import (
     WrittenEvent,
     parse_event,
 )
-from ftrain.launch.common.leader_address import coordinates_here
 from ftrain.launch.exporter.catalog import PREFIX, Sample, families
 from ftrain.launch.reporting.diagnosis import SYNDROMES, DiagnosisSummary
 from ftrain.launch.reporting.follow import LogFollower

@@ -17,7 +17,7 @@ from typing import Any
 from prometheus_client import CollectorRegistry, MetricsHandler
 
 from ftrain.comms.host.process import ignore_stop_signals
-from ftrain.launch.common.heartbeat import answer_heartbeats
+from ftrain.launch.common.processes.heartbeat import answer_heartbeats
 from ftrain.launch.exporter.collector import FleetSource, JobSource, RunCollector
 
 CONNECTIONS_MAX = 32

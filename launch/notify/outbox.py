@@ -7,7 +7,7 @@ import threading
 import time
 from contextlib import suppress
 
-from ftrain.launch.common.notifications import Notification
+from ftrain.launch.common.output.notifications import Notification
 from ftrain.launch.notify.receivers import DeliveryError, Receiver, payload
 
 BURST, INTERVAL_S = 5, 60.0  # a token bucket

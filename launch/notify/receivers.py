@@ -27,8 +27,8 @@ from ftrain.comms.errors import ConfigError
 from ftrain.comms.host.process import describe_returncode
 from ftrain.comms.transport.addresses import is_loopback
 from ftrain.configs.schema import NotifyConfig
-from ftrain.launch.common.health_command import health_arguments, require_runnable
-from ftrain.launch.common.notifications import Notification
+from ftrain.launch.common.output.notifications import Notification
+from ftrain.launch.common.validation.health_command import health_arguments, require_runnable
 
 HTTP_TIMEOUT_S, COMMAND_TIMEOUT_S = 5.0, 30.0
 _SLACK_HOSTS = ("hooks.slack.com", "hooks.slack-gov.com")

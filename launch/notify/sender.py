@@ -23,7 +23,7 @@ import msgspec
 
 from ftrain.comms.environment import notify_descriptor, set_notify_descriptor
 from ftrain.comms.host.process import STOP_SIGNALS
-from ftrain.launch.common.notifications import MESSAGE_BYTES_MAX, Ending, Notification
+from ftrain.launch.common.output.notifications import MESSAGE_BYTES_MAX, Ending, Notification
 from ftrain.launch.notify.outbox import Outbox, warn
 from ftrain.launch.notify.receivers import Receiver
 

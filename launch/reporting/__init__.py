@@ -1,10 +1,10 @@
 """The run summary, incident records, ``ftrain status`` and ``ftrain report``.
 
 Read ``summary.py`` first. Its ``RunSummary`` aggregates the typed events of
-``launch/common/events.py`` for both commands. The log drops old events, so recovery keeps its own
-state (``launch/coordinator/state.py``). A process id means something only on its own host. So each
-supervisor keeps rewriting a status file (``launch/supervisor/host_status.py``), and ``hosts.py``
-tells from those files and the log what is alive, or that this is unknown.
+``launch/common/run_files/events.py`` for both commands. The log drops old events, so recovery keeps
+its own state (``launch/coordinator/state.py``). A process id means something only on its own host.
+So each supervisor keeps rewriting a status file (``launch/supervisor/host_status.py``), and
+``hosts.py`` tells from those files and the log what is alive, or that this is unknown.
 
 Recording and summarizing:
 

@@ -11,7 +11,9 @@ from pathlib import PurePath
 from msgspec.structs import replace
 
 from ftrain.comms.protocol.messages import HardwareFinding, Skip
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.host_names import node_text, with_hosts
+from ftrain.launch.common.output.step_numbers import StepNumbers
+from ftrain.launch.common.run_files.events import (
     AuditEvent,
     EndEvent,
     Event,
@@ -26,8 +28,6 @@ from ftrain.launch.common.events import (
     SpikeEvent,
     VerdictEvent,
 )
-from ftrain.launch.common.host_names import node_text, with_hosts
-from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.recovery.protocol.audit import Outcome
 from ftrain.recovery.protocol.membership.replay import Action
 

@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.formatting import end_text
+from ftrain.launch.common.run_files.events import (
     EVENTS_FILE,
     CopiedEvent,
     Event,
@@ -28,8 +29,7 @@ from ftrain.launch.common.events import (
     event_fields,
     read_log,
 )
-from ftrain.launch.common.formatting import end_text
-from ftrain.launch.common.run_directory import group_directories, read_run_record
+from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import Finding, Link
 from ftrain.launch.reporting.hosts import JobHosts
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES, SOURCE_NAMES

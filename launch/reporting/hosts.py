@@ -12,10 +12,15 @@ from enum import StrEnum
 from itertools import zip_longest
 from pathlib import Path
 
-from ftrain.launch.common.formatting import age_text
-from ftrain.launch.common.host_names import host_name
-from ftrain.launch.common.run_directory import RunRecord
-from ftrain.launch.common.status_file import FLEET_STATUS_FILE, Presence, Status, read_status_file
+from ftrain.launch.common.output.formatting import age_text
+from ftrain.launch.common.output.host_names import host_name
+from ftrain.launch.common.run_files.run_directory import RunRecord
+from ftrain.launch.common.run_files.status_file import (
+    FLEET_STATUS_FILE,
+    Presence,
+    Status,
+    read_status_file,
+)
 from ftrain.launch.reporting.local_nodes import NodeStatus, coordinator_up, read_nodes
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED

@@ -21,12 +21,12 @@ from ftrain.comms.protocol.messages import (
     ScriptStart,
     StageRebuild,
 )
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.formatting import count_text
+from ftrain.launch.common.run_files.events import (
     IncidentEvent,
     ResumeEvent,
 )
-from ftrain.launch.common.formatting import count_text
-from ftrain.launch.common.rank_logs import without_own_frames
+from ftrain.launch.common.run_files.rank_logs import without_own_frames
 from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.launch.reporting.summary import Account
 from ftrain.recovery.protocol.membership.effects import Incident

@@ -8,7 +8,12 @@ from pathlib import Path
 from ftrain.comms.monitoring.events import read_events
 from ftrain.comms.protocol.messages import Formation
 from ftrain.configs.schema import public_name
-from ftrain.launch.common.events import FaultRecord, IncidentEvent, VerdictEvent, read_records
+from ftrain.launch.common.run_files.events import (
+    FaultRecord,
+    IncidentEvent,
+    VerdictEvent,
+    read_records,
+)
 from ftrain.launch.reporting.pauses import detected_at
 from ftrain.recovery.protocol.membership.roster import is_consequence, ranks_to_nodes
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftrain.comms.protocol.messages import Repair
-from ftrain.launch.common.formatting import count_text
+from ftrain.launch.common.output.formatting import count_text
 from ftrain.launch.reporting.schedule import duration_text
 from ftrain.recovery.protocol.lapses import FINAL, Lapse, Tier
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ftrain.comms.host.process import is_alive, stat_fields
 from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
-from ftrain.launch.common.host_names import host_name
+from ftrain.launch.common.output.host_names import host_name
 from ftrain.recovery.injection.coordinator_hold import PID_FILE
 from ftrain.recovery.node_file import NodeFile, NodeRank, read_node_files
 

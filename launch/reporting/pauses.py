@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from ftrain.launch.common.events import IncidentEvent, PhaseEvent
+from ftrain.launch.common.run_files.events import IncidentEvent, PhaseEvent
 from ftrain.launch.reporting.incidents import PHASE_NAMES, RECOVERY_PHASES
 
 PART_NAMES = {

@@ -7,8 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from textwrap import indent
 
-from ftrain.launch.common.console import summary_text
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.console import summary_text
+from ftrain.launch.common.output.formatting import count_text, end_text, table_text
+from ftrain.launch.common.output.host_names import with_hosts
+from ftrain.launch.common.output.step_numbers import StepNumbers
+from ftrain.launch.common.run_files.events import (
     EVENTS_FILE,
     Event,
     FormationEvent,
@@ -23,11 +26,8 @@ from ftrain.launch.common.events import (
     VerdictEvent,
     read_log,
 )
-from ftrain.launch.common.formatting import count_text, end_text, table_text
-from ftrain.launch.common.host_names import with_hosts
-from ftrain.launch.common.run_directory import group_directories, read_run_record
-from ftrain.launch.common.step_numbers import StepNumbers
-from ftrain.launch.common.waits import read_waits, wait_text
+from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
+from ftrain.launch.common.run_files.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
 from ftrain.launch.reporting.hosts import LOST, JobHosts
 from ftrain.launch.reporting.incidents import SOURCE_NAMES

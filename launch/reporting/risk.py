@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ftrain.checkpoint.interval import Reason
-from ftrain.launch.common.events import ScheduleData
-from ftrain.launch.common.formatting import count_text
+from ftrain.launch.common.output.formatting import count_text
+from ftrain.launch.common.run_files.events import ScheduleData
 from ftrain.launch.reporting.schedule import duration_text, schedule_text
 from ftrain.launch.reporting.trainers import TrainerStatus, step_text
 

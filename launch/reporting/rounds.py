@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.launch.common.formatting import count_text, table_text
+from ftrain.launch.common.output.formatting import count_text, table_text
 from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Effort
 
 _TAIL_BYTES = 1 << 18  # two lines of the largest fleet

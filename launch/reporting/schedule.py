@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from ftrain.checkpoint.interval import COSTLY_S_MAX, follows_writes
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.configs.schema import CheckpointConfig, SnapshotConfig
-from ftrain.launch.common.events import ScheduleData, ScheduleEvent
-from ftrain.launch.common.formatting import age_text, count_text
+from ftrain.launch.common.output.formatting import age_text, count_text
+from ftrain.launch.common.run_files.events import ScheduleData, ScheduleEvent
 from ftrain.recovery.protocol.failure_history import MTBF_S_MAX
 
 _LARGE_CHANGE = 2.0

@@ -20,9 +20,17 @@ from ftrain.checkpoint.interval import Reason
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.messages import Mtbf, Repair
-from ftrain.launch.common.checkpoint_location import versions_folder
-from ftrain.launch.common.direct_uploads import read_in_bucket
-from ftrain.launch.common.events import (
+from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
+from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
+from ftrain.launch.common.output.formatting import (
+    age_text,
+    count_text,
+    end_text,
+    own_steps_text,
+    table_text,
+)
+from ftrain.launch.common.output.host_names import node_text
+from ftrain.launch.common.run_files.events import (
     EVENTS_FILE,
     FleetEvent,
     StepRecord,
@@ -31,16 +39,8 @@ from ftrain.launch.common.events import (
     read_log,
     read_records,
 )
-from ftrain.launch.common.formatting import (
-    age_text,
-    count_text,
-    end_text,
-    own_steps_text,
-    table_text,
-)
-from ftrain.launch.common.host_names import node_text
-from ftrain.launch.common.run_directory import group_directories, read_run_record
-from ftrain.launch.common.waits import read_waits, wait_text
+from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
+from ftrain.launch.common.run_files.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import (
     DiagnosisSummary,
     Finding,

@@ -22,7 +22,9 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Formation, VersionId
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.formatting import age_text, checks_text, count_text, size_text
+from ftrain.launch.common.output.step_numbers import StepNumbers
+from ftrain.launch.common.run_files.events import (
     CannotRestartEvent,
     ChoiceEvent,
     CopiedEvent,
@@ -58,8 +60,6 @@ from ftrain.launch.common.events import (
     parse_event,
     read_log,
 )
-from ftrain.launch.common.formatting import age_text, checks_text, count_text, size_text
-from ftrain.launch.common.step_numbers import StepNumbers
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary
 from ftrain.recovery.protocol.lapses import Lapse
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from ftrain.launch.common.events import CopiedEvent, LaunchEvent, PublishedEvent
-from ftrain.launch.common.host_names import node_text
+from ftrain.launch.common.output.host_names import node_text
+from ftrain.launch.common.run_files.events import CopiedEvent, LaunchEvent, PublishedEvent
 from ftrain.launch.reporting.history import JobHistory, Verdict
 from ftrain.launch.reporting.injected import fault_text
 

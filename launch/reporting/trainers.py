@@ -8,8 +8,8 @@ from pathlib import Path
 
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import briefly
-from ftrain.launch.common.checkpoint_location import versions_folder
-from ftrain.launch.common.step_numbers import StepNumbers
+from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
+from ftrain.launch.common.output.step_numbers import StepNumbers
 from ftrain.runtime.extensions.experiment.records import several_trainers
 
 

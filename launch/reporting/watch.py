@@ -12,9 +12,9 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from ftrain.launch.common.events import EVENTS_FILE, parse_event
-from ftrain.launch.common.formatting import age_text
-from ftrain.launch.common.run_directory import group_directories
+from ftrain.launch.common.output.formatting import age_text
+from ftrain.launch.common.run_files.events import EVENTS_FILE, parse_event
+from ftrain.launch.common.run_files.run_directory import group_directories
 from ftrain.launch.reporting.diagnosis import printable
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.hosts import RunState, fleet_coordinator_up

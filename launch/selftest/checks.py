@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from ftrain.comms.monitoring.events import read_events
 from ftrain.comms.protocol.messages import RestorePlan
-from ftrain.launch.common.events import (
+from ftrain.launch.common.run_files.events import (
     EVENTS_FILE,
     FormationEvent,
     HardwareEvent,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.files.background import off_loop
-from ftrain.launch.common.hardware import GpuReader, read_ports
+from ftrain.launch.common.cluster.hardware import GpuReader, read_ports
 from ftrain.launch.selftest import rdma
 from ftrain.recovery.protocol.hardware import GpuState, PortState, gpus_of_job
 

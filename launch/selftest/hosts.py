@@ -25,7 +25,7 @@ from ftrain.comms.protocol.handshake import NONCE_BYTES, Identity, ServerHandsha
 from ftrain.comms.transport.addresses import is_loopback, parse_address, source_address, tune
 from ftrain.comms.transport.channel_blocking import BlockingChannel, connect_blocking, shake_hands
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
-from ftrain.launch.common.joining import NodeRankAnswer, NodeRankRequest
+from ftrain.launch.common.validation.joining import NodeRankAnswer, NodeRankRequest
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.rendezvous import attempts
 from ftrain.launch.supervisor.start import meet_other_hosts, with_own_address

@@ -23,7 +23,7 @@ from ftrain.comms.transport.addresses import (
     listen_tcp,
 )
 from ftrain.comms.transport.channel import Channel, Identity, Server
-from ftrain.launch.common.formatting import age_text, size_text
+from ftrain.launch.common.output.formatting import age_text, size_text
 from ftrain.launch.selftest.hosts import Hosts
 from ftrain.launch.selftest.results import Host, Link
 from ftrain.recovery.protocol.rates import SLOW_REBUILD_S

@@ -13,7 +13,7 @@ import resource
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.launch.common.formatting import size_text
+from ftrain.launch.common.output.formatting import size_text
 
 _CAP_IPC_LOCK = 14
 _LOCKED_BYTES_MIN = 1 << 30  # the usual defaults are 64 KiB and 8 MiB

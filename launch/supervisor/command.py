@@ -28,8 +28,8 @@ from ftrain.comms.host.process import (
     die_with_parent,
     stat_fields,
 )
-from ftrain.launch.common.arguments import command_text
-from ftrain.launch.common.command_channel import FINISHED, MARKER, FoundJob, with_hooks
+from ftrain.launch.common.processes.command_channel import FINISHED, MARKER, FoundJob, with_hooks
+from ftrain.launch.common.validation.arguments import command_text
 
 _POLL_S = 0.2  # less than any import of torch takes
 _REMINDER_S = 60.0

@@ -6,8 +6,8 @@ import os
 
 from ftrain.comms.host.process import usable_cores
 from ftrain.configs.schema import LaunchConfig
-from ftrain.launch.common.formatting import count_text
-from ftrain.launch.common.slurm import Allocation
+from ftrain.launch.common.cluster.slurm import Allocation
+from ftrain.launch.common.output.formatting import count_text
 
 
 def core_notes(settings: LaunchConfig, groups: int) -> list[str]:

@@ -29,8 +29,13 @@ from ftrain.comms.transport.addresses import (
     source_address,
 )
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.job_store import StoredJob, decode_job, open_job_store, settings_digest
-from ftrain.launch.common.joining import NodeRankRequest
+from ftrain.launch.common.coordination.job_store import (
+    StoredJob,
+    decode_job,
+    open_job_store,
+    settings_digest,
+)
+from ftrain.launch.common.validation.joining import NodeRankRequest
 from ftrain.launch.supervisor.rendezvous import HostPlace, ask_node_rank, attempts, stoppable
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
 

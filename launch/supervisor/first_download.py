@@ -11,8 +11,17 @@ from ftrain.comms.errors import ObjectStoreError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.direct_uploads import InBucket, read_in_bucket, write_in_bucket
-from ftrain.launch.common.remote_copies import Say, fetch_generations, fetch_newest, list_uploads
+from ftrain.launch.common.checkpoints.direct_uploads import (
+    InBucket,
+    read_in_bucket,
+    write_in_bucket,
+)
+from ftrain.launch.common.object_store.remote_copies import (
+    Say,
+    fetch_generations,
+    fetch_newest,
+    list_uploads,
+)
 
 
 async def prepare_checkpoints(

@@ -44,14 +44,14 @@ from ftrain.comms.transport.addresses import check_bind, format_address, listen_
 from ftrain.comms.transport.shared_port import listen_as_coordinator
 from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FleetConfig, FtrainConfig
-from ftrain.launch.common.console import Console
-from ftrain.launch.common.events import SpotData
-from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, fleet_run_id
-from ftrain.launch.common.fleet_store import etcd_options
-from ftrain.launch.common.heartbeat import HeartbeatMonitor
-from ftrain.launch.common.notifications import Run, notification, post
-from ftrain.launch.common.script import Script
-from ftrain.launch.common.user_requests import Reply, UserAnswer
+from ftrain.launch.common.coordination.fleet_job import END_SIGNAL, FleetJob, fleet_run_id
+from ftrain.launch.common.coordination.fleet_store import etcd_options
+from ftrain.launch.common.output.console import Console
+from ftrain.launch.common.output.notifications import Run, notification, post
+from ftrain.launch.common.processes.heartbeat import HeartbeatMonitor
+from ftrain.launch.common.run_files.events import SpotData
+from ftrain.launch.common.run_files.user_requests import Reply, UserAnswer
+from ftrain.launch.common.validation.script import Script
 from ftrain.launch.reporting.report import groups_text
 from ftrain.launch.reporting.status import fleet_unsaved_text, left_behind_text, read_status
 from ftrain.launch.supervisor.cloud_services import CloudNotice, cloud_service

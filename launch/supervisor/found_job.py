@@ -12,10 +12,10 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.parser.resolve import changed_keys
 from ftrain.configs.parser.values import escaped
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.arguments import command_text
-from ftrain.launch.common.command_channel import FoundJob, without_hooks
-from ftrain.launch.common.formatting import count_text
-from ftrain.launch.common.script import is_this_python
+from ftrain.launch.common.output.formatting import count_text
+from ftrain.launch.common.processes.command_channel import FoundJob, without_hooks
+from ftrain.launch.common.validation.arguments import command_text
+from ftrain.launch.common.validation.script import is_this_python
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 
 _RANKS = ("launch.nproc_per_node", "launch.local_nodes", "launch.nnodes", "fleet.groups")

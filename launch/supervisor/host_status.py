@@ -8,10 +8,10 @@ from functools import cached_property
 from pathlib import Path
 
 from ftrain.comms.job import JobSpec, is_current
-from ftrain.launch.common.joining import is_spread
-from ftrain.launch.common.leader_address import coordinates_here
-from ftrain.launch.common.run_directory import RunRecord
-from ftrain.launch.common.status_file import REFRESH_S, StatusFile, read_status_file
+from ftrain.launch.common.coordination.leader_address import coordinates_here
+from ftrain.launch.common.run_files.run_directory import RunRecord
+from ftrain.launch.common.run_files.status_file import REFRESH_S, StatusFile, read_status_file
+from ftrain.launch.common.validation.joining import is_spread
 from ftrain.launch.reporting.hosts import HostEnd, HostRecord, host_file
 from ftrain.launch.reporting.local_nodes import coordinator_up, read_nodes
 

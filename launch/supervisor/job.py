@@ -44,15 +44,30 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.transport.channel import Channel, Identity
-from ftrain.launch.common.console import Console
-from ftrain.launch.common.direct_uploads import read_in_bucket
-from ftrain.launch.common.events import SpotData
-from ftrain.launch.common.exits import ExitProgress, all_children, is_dumping_core, is_exiting
-from ftrain.launch.common.fleet_job import END_SIGNAL
-from ftrain.launch.common.health_command import require_runnable
-from ftrain.launch.common.heartbeat import HeartbeatMonitor
-from ftrain.launch.common.host_names import host_name, own_name
-from ftrain.launch.common.joining import (
+from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
+from ftrain.launch.common.checkpoints.save_messages import SaveAnswer, SaveRequest
+from ftrain.launch.common.cluster.preemption import PREEMPTION_SIGNAL, Preemption
+from ftrain.launch.common.cluster.slurm import STOP_DEADLINE, requeue_note
+from ftrain.launch.common.coordination.fleet_job import END_SIGNAL
+from ftrain.launch.common.coordination.leader_address import (
+    coordinates_here,
+    coordinator_address,
+    coordinator_channel,
+)
+from ftrain.launch.common.output.console import Console
+from ftrain.launch.common.output.host_names import host_name, own_name
+from ftrain.launch.common.processes.exits import (
+    ExitProgress,
+    all_children,
+    is_dumping_core,
+    is_exiting,
+)
+from ftrain.launch.common.processes.heartbeat import HeartbeatMonitor
+from ftrain.launch.common.run_files.events import SpotData
+from ftrain.launch.common.run_files.run_directory import RunDirectory
+from ftrain.launch.common.run_files.user_requests import USER_STOP
+from ftrain.launch.common.validation.health_command import require_runnable
+from ftrain.launch.common.validation.joining import (
     COORDINATOR_HOST,
     DirectoryCheck,
     HostDetails,
@@ -60,16 +75,6 @@ from ftrain.launch.common.joining import (
     check_directory,
     join_request,
 )
-from ftrain.launch.common.leader_address import (
-    coordinates_here,
-    coordinator_address,
-    coordinator_channel,
-)
-from ftrain.launch.common.preemption import PREEMPTION_SIGNAL, Preemption
-from ftrain.launch.common.run_directory import RunDirectory
-from ftrain.launch.common.save_messages import SaveAnswer, SaveRequest
-from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
-from ftrain.launch.common.user_requests import USER_STOP
 from ftrain.launch.reporting.hosts import exit_code_of_others, other_coordinator
 from ftrain.launch.reporting.trainers import read_step_numbers
 from ftrain.launch.supervisor.cloud_services import CloudNotice

@@ -15,7 +15,7 @@ from pathlib import Path
 from ftrain.comms.errors import UsageError
 from ftrain.comms.transport.addresses import bound_address, format_address, listen_tcp
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.heartbeat import HeartbeatMonitor
+from ftrain.launch.common.processes.heartbeat import HeartbeatMonitor
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED
 

@@ -21,8 +21,8 @@ from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.events import SpotData
-from ftrain.launch.common.formatting import age_text
+from ftrain.launch.common.output.formatting import age_text
+from ftrain.launch.common.run_files.events import SpotData
 from ftrain.launch.supervisor.cloud_services import (
     METADATA_ENDPOINT,
     CloudNotice,

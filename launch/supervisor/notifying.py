@@ -19,9 +19,9 @@ from ftrain.comms.environment import (
 from ftrain.comms.errors import ConfigError, FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import FtrainConfig, NotifyConfig
-from ftrain.launch.common.host_names import own_name, with_hosts
-from ftrain.launch.common.joining import is_spread
-from ftrain.launch.common.notifications import Ending, Notification, Run, notification, post
+from ftrain.launch.common.output.host_names import own_name, with_hosts
+from ftrain.launch.common.output.notifications import Ending, Notification, Run, notification, post
+from ftrain.launch.common.validation.joining import is_spread
 from ftrain.launch.supervisor.rendezvous import scheduler_index
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED, EXIT_STOPPED
 

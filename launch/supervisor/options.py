@@ -21,7 +21,7 @@ from ftrain.configs.parser.installation import require_hydra
 from ftrain.configs.parser.keys import groups, is_override
 from ftrain.configs.parser.sources import UserConfig, locate
 from ftrain.configs.parser.values import escaped
-from ftrain.launch.common.arguments import words_text
+from ftrain.launch.common.validation.arguments import words_text
 from ftrain.launch.supervisor.torchrun_options import (
     FLAGS,
     NAMES,

@@ -29,10 +29,16 @@ from ftrain.comms.files.run_files import make_run_directory
 from ftrain.comms.generated import command_digests, is_same_command, is_same_text
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.arguments import without_secrets
-from ftrain.launch.common.events import EVENTS_FILE, EndEvent, LaunchEvent, PublishedEvent, read_log
-from ftrain.launch.common.run_directory import RunDirectory, unusable, write_synced
-from ftrain.launch.common.script import Script
+from ftrain.launch.common.run_files.events import (
+    EVENTS_FILE,
+    EndEvent,
+    LaunchEvent,
+    PublishedEvent,
+    read_log,
+)
+from ftrain.launch.common.run_files.run_directory import RunDirectory, unusable, write_synced
+from ftrain.launch.common.validation.arguments import without_secrets
+from ftrain.launch.common.validation.script import Script
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.runtime.extensions.experiment.new_runs import open_token
 from ftrain.runtime.extensions.experiment.records import read_trainers

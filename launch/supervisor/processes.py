@@ -22,10 +22,14 @@ from typing import IO, Any, TypeVar
 from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
 from ftrain.comms.host.process import STOP_SIGNALS, hold_stop_signals
 from ftrain.comms.timers import sleep_aligned
-from ftrain.launch.common.cannot_start import SEE_OUTPUT, CannotStartError, crash_loop_text
-from ftrain.launch.common.children import Child, Children
-from ftrain.launch.common.console import Console
-from ftrain.launch.common.heartbeat import PERIOD_S, HeartbeatMonitor
+from ftrain.launch.common.output.console import Console
+from ftrain.launch.common.processes.cannot_start import (
+    SEE_OUTPUT,
+    CannotStartError,
+    crash_loop_text,
+)
+from ftrain.launch.common.processes.children import Child, Children
+from ftrain.launch.common.processes.heartbeat import PERIOD_S, HeartbeatMonitor
 from ftrain.recovery.injection.coordinator_hold import HOLD_POLL_S
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED
 

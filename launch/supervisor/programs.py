@@ -20,8 +20,8 @@ import yaml
 
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.launchers import launcher_of
-from ftrain.launch.common.script import check_program, check_script
+from ftrain.launch.common.validation.launchers import launcher_of
+from ftrain.launch.common.validation.script import check_program, check_script
 from ftrain.launch.supervisor.found_job import gives_ranks
 from ftrain.launch.supervisor.options import LaunchRequest
 

@@ -15,9 +15,14 @@ from ftrain.comms.errors import FtrainError, ObjectStoreError, PrefixOwnedError
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.direct_uploads import read_in_bucket
-from ftrain.launch.common.prefix_lease import PrefixLease, job_holder, job_token, new_token
-from ftrain.launch.common.remote_copies import Say, until_stopped
+from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
+from ftrain.launch.common.object_store.prefix_lease import (
+    PrefixLease,
+    job_holder,
+    job_token,
+    new_token,
+)
+from ftrain.launch.common.object_store.remote_copies import Say, until_stopped
 
 
 async def open_prefix(

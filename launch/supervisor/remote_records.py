@@ -16,10 +16,10 @@ from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.prefix_lease import job_token
+from ftrain.launch.common.object_store.prefix_lease import job_token
+from ftrain.launch.common.object_store.remote_copies import Say, store_client, until_stopped
 from ftrain.launch.common.records.bucket import BucketRecords
 from ftrain.launch.common.records.catalog import CHECKPOINTS
-from ftrain.launch.common.remote_copies import Say, store_client, until_stopped
 
 _LOOK_S = 10.0
 _LOOK_EVERY_S = 30.0

@@ -21,7 +21,7 @@ from ftrain.comms.host.process import STOP_SIGNALS
 from ftrain.comms.transport.addresses import format_address, is_loopback, listen_tcp, parse_address
 from ftrain.comms.transport.channel import Identity, connect_blocking
 from ftrain.configs.schema import LaunchConfig
-from ftrain.launch.common.joining import NodeRankAnswer, NodeRankRequest
+from ftrain.launch.common.validation.joining import NodeRankAnswer, NodeRankRequest
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 

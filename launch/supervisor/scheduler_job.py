@@ -27,8 +27,8 @@ from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.remote_copies import copy_last
-from ftrain.launch.common.slurm import Allocation
+from ftrain.launch.common.cluster.slurm import Allocation
+from ftrain.launch.common.object_store.remote_copies import copy_last
 from ftrain.launch.supervisor.remote_prefix import upload_and_release
 from ftrain.launch.supervisor.remote_records import UploadedFile
 from ftrain.launch.supervisor.transfer_help import assist_last_upload

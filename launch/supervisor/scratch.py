@@ -8,7 +8,7 @@ from pathlib import Path
 from ftrain.comms.errors import UsageError
 from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FtrainConfig, StoreConfig
-from ftrain.launch.common.script import check_program
+from ftrain.launch.common.validation.script import check_program
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.programs import command_of, with_command
 

@@ -57,26 +57,26 @@ from ftrain.configs.schema import (
     LaunchConfig,
     public_name,
 )
-from ftrain.launch.common.console import Console
-from ftrain.launch.common.copied_runs import check_launch, former_path
-from ftrain.launch.common.devices import virtual_device
-from ftrain.launch.common.direct_uploads import read_in_bucket, write_in_bucket
-from ftrain.launch.common.earlier_run import changed_arguments
-from ftrain.launch.common.events import ErrorEvent, write_event
-from ftrain.launch.common.fleet_job import fleet_run_id, read_fleet_job
-from ftrain.launch.common.formatting import count_text
-from ftrain.launch.common.leader_address import following_leaders
-from ftrain.launch.common.prefix_lease import job_token, new_holder, new_token
-from ftrain.launch.common.remote_copies import STALL_S, copy_last
-from ftrain.launch.common.run_directory import (
+from ftrain.launch.common.checkpoints.copied_runs import check_launch, former_path
+from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket, write_in_bucket
+from ftrain.launch.common.cluster.devices import virtual_device
+from ftrain.launch.common.coordination.fleet_job import fleet_run_id, read_fleet_job
+from ftrain.launch.common.coordination.leader_address import following_leaders
+from ftrain.launch.common.object_store.prefix_lease import job_token, new_holder, new_token
+from ftrain.launch.common.object_store.remote_copies import STALL_S, copy_last
+from ftrain.launch.common.output.console import Console
+from ftrain.launch.common.output.formatting import count_text
+from ftrain.launch.common.run_files.earlier_run import changed_arguments
+from ftrain.launch.common.run_files.events import ErrorEvent, write_event
+from ftrain.launch.common.run_files.run_directory import (
     RunDirectory,
     check_log_directory,
     check_versions_directory,
     open_run_directory,
 )
-from ftrain.launch.common.script import Script, check_program, check_script
-from ftrain.launch.common.size_limits import require_supported_size
-from ftrain.launch.common.waits import recorded
+from ftrain.launch.common.run_files.waits import recorded
+from ftrain.launch.common.validation.script import Script, check_program, check_script
+from ftrain.launch.common.validation.size_limits import require_supported_size
 from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.cores import core_notes
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd

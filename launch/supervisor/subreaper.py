@@ -16,7 +16,7 @@ from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.host.process import die_with_parent
-from ftrain.launch.common.children import children_of
+from ftrain.launch.common.processes.children import children_of
 
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
 

@@ -15,14 +15,14 @@ from ftrain.checkpoint.storage.listing import list_manifests
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, RunDirectoryError, StateError
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.remote_copies import (
+from ftrain.launch.common.object_store.remote_copies import (
     Say,
     download_files,
     store_client,
     until_stopped,
     upload_files,
 )
-from ftrain.launch.common.shared_transfer import (
+from ftrain.launch.common.object_store.shared_transfer import (
     HEARTBEAT_S,
     POLL_S,
     Transfer,

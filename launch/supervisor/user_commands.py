@@ -18,9 +18,15 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec, is_current
 from ftrain.comms.transport.channel import Channel
-from ftrain.launch.common.checkpoint_location import is_address, open_place, place_text
-from ftrain.launch.common.save_messages import SaveAnswer, SaveRequest
-from ftrain.launch.common.user_requests import POLL_S, Inbox, Reply, UserAnswer, UserRequest
+from ftrain.launch.common.checkpoints.checkpoint_location import is_address, open_place, place_text
+from ftrain.launch.common.checkpoints.save_messages import SaveAnswer, SaveRequest
+from ftrain.launch.common.run_files.user_requests import (
+    POLL_S,
+    Inbox,
+    Reply,
+    UserAnswer,
+    UserRequest,
+)
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED, EXIT_STOPPED
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait
-from ftrain.launch.common.events import WaitData, WaitEvent, parse_event
-from ftrain.launch.common.waits import WaitFile, WaitTracker, transfer_text, wait_text
+from ftrain.launch.common.run_files.events import WaitData, WaitEvent, parse_event
+from ftrain.launch.common.run_files.waits import WaitFile, WaitTracker, transfer_text, wait_text
 
 
 class HostWaits:

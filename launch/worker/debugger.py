@@ -15,7 +15,7 @@ from typing import Any
 
 from ftrain.comms.environment import debugger_terminal, rank_environment
 from ftrain.comms.errors import UsageError
-from ftrain.launch.common.terminal import ERASE_BELOW
+from ftrain.launch.common.output.terminal import ERASE_BELOW
 from ftrain.launch.worker.shutdown import flush_standard_streams
 from ftrain.runtime.base.patching.catalog import DEBUGGER
 from ftrain.runtime.base.patching.patches import Patches

@@ -12,8 +12,8 @@ from typing import Any
 
 from ftrain.comms.environment import current_environment, rank_environment, variable
 from ftrain.comms.errors import UsageError
-from ftrain.launch.common.command_channel import CHILD_REPORT, with_hooks
-from ftrain.launch.common.launchers import launcher_error, refuse_launcher
+from ftrain.launch.common.processes.command_channel import CHILD_REPORT, with_hooks
+from ftrain.launch.common.validation.launchers import launcher_error, refuse_launcher
 from ftrain.runtime.base.patching.catalog import LAUNCHER_GUARD
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import guarded

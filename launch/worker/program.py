@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
-from ftrain.launch.common.devices import bind_to_numa_node
+from ftrain.launch.common.cluster.devices import bind_to_numa_node
 
 BOOTSTRAP_FILES = (__file__, runpy.__file__, "<frozen runpy>")  # of the frames above the script
 

@@ -42,9 +42,9 @@ from ftrain.comms.files.disk_faults import obey_disk_faults
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.error_classes import ErrorClass, classify, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate, StartRequest
-from ftrain.launch.common.command_channel import LOCAL_RANK
-from ftrain.launch.common.own_checkpoints import require_same_files, resume_arguments
-from ftrain.launch.common.shared_segments import mark_segments
+from ftrain.launch.common.checkpoints.own_checkpoints import require_same_files, resume_arguments
+from ftrain.launch.common.processes.command_channel import LOCAL_RANK
+from ftrain.launch.common.processes.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
 from ftrain.launch.worker.debugger import connect_debugger
 from ftrain.launch.worker.program import BOOTSTRAP_FILES, Program, execute

@@ -24,7 +24,7 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import DivergedError, ObjectStoreError, PrefixLostError, PrefixOwnedError
 from ftrain.comms.protocol.messages import LostStage, VersionId
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
-from ftrain.launch.common.prefix_lease import PrefixLease, new_holder
+from ftrain.launch.common.object_store.prefix_lease import PrefixLease, new_holder
 from ftrain.launch.supervisor.remote_prefix import open_prefix
 
 pytestmark = pytest.mark.slow

@@ -26,7 +26,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import StoreRefusedError, StoreUnreachableError
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.cli import main
-from ftrain.launch.common.remote_copies import RemoteCopies, fetch_newest
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies, fetch_newest
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from ftrain.checkpoint.storage.lock import hold, is_locked
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, RunDirectoryError
 from ftrain.comms.store.files import FileStore
-from ftrain.launch.common.run_directory import check_versions_directory
+from ftrain.launch.common.run_files.run_directory import check_versions_directory
 
 
 def write_calls() -> int:

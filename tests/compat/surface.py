@@ -28,8 +28,8 @@ from ftrain.comms import wire
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import FaultConfig, FtrainConfig, LaunchConfig
 from ftrain.launch.cli import main
-from ftrain.launch.common.events import EVENT_TYPES, FaultRecord, StepRecord
-from ftrain.launch.common.joining import join_request
+from ftrain.launch.common.run_files.events import EVENT_TYPES, FaultRecord, StepRecord
+from ftrain.launch.common.validation.joining import join_request
 from ftrain.recovery.injection.faults import CATALOGUE
 
 ROOT = Path(ftrain.__file__).parent

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from ftrain._compat.coordinator import SummaryObservations
-from ftrain.launch.common.events import MemoryData, MemoryEvent, RunningEvent, read_log
+from ftrain.launch.common.run_files.events import MemoryData, MemoryEvent, RunningEvent, read_log
 from ftrain.launch.coordinator.observations import Observations
 from ftrain.launch.coordinator.state import ObservationStore
 from ftrain.launch.reporting.summary import RunSummary

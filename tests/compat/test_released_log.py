@@ -7,7 +7,7 @@ from store_run import RELEASES
 
 from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.common.events import UnknownEvent, read_log, write_event
+from ftrain.launch.common.run_files.events import UnknownEvent, read_log, write_event
 from ftrain.launch.report import show_report, tell
 from ftrain.launch.saved import read_saved
 from ftrain.launch.state import withdrawn_in

@@ -11,7 +11,7 @@ from cluster_run import RECIPES
 
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.coordinator.features.time_limit import CAUSE
 
 TOOLS = {

@@ -6,7 +6,7 @@ import pynvml
 import pytest
 from gpu_health import set_health
 
-from ftrain.launch.common.hardware import GpuReader
+from ftrain.launch.common.cluster.hardware import GpuReader
 from ftrain.recovery.protocol.hardware import GpuState
 
 pytestmark = [pytest.mark.emulated_only, pytest.mark.gpus(2)]

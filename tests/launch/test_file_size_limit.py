@@ -10,7 +10,7 @@ from ftrain.checkpoint.storage.files import NewFile
 from ftrain.comms.errors import MemoryShortError, RunDirectoryError, UsageError
 from ftrain.comms.monitoring.telemetry import FILE_BYTES
 from ftrain.configs.schema import LaunchConfig
-from ftrain.launch.common.size_limits import require_supported_size
+from ftrain.launch.common.validation.size_limits import require_supported_size
 from ftrain.snapshot.memory import Region
 
 

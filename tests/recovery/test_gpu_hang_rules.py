@@ -11,7 +11,7 @@ from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingColle
 from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
-from ftrain.launch.common.telemetry_log import TELEMETRY_FILE, read_telemetry
+from ftrain.launch.common.run_files.telemetry_log import TELEMETRY_FILE, read_telemetry
 from ftrain.recovery.protocol.diagnosis import hangs, rules
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
 from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph

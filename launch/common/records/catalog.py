@@ -12,7 +12,7 @@ import re
 import msgspec
 
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.launch.common.arguments import without_secrets
+from ftrain.launch.common.validation.arguments import without_secrets
 
 RUN = "run"
 CHECKPOINTS = "checkpoints"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ftrain.comms.protocol.messages import Notice, RestorePlan
-from ftrain.launch.common.events import AuditEvent, Event
+from ftrain.launch.common.run_files.events import AuditEvent, Event
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.recovery.protocol.audit import Outcome
 

@@ -11,8 +11,8 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, Notice, RestorePlan
-from ftrain.launch.common.events import Event
-from ftrain.launch.common.save_messages import SaveAnswer, SaveRequest
+from ftrain.launch.common.checkpoints.save_messages import SaveAnswer, SaveRequest
+from ftrain.launch.common.run_files.events import Event
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.job_election import JobTerm
 from ftrain.launch.coordinator.job_log import JobLog

@@ -12,8 +12,8 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.protocol.messages import NodeReport, NodeState
-from ftrain.launch.common.direct_uploads import write_in_bucket
-from ftrain.launch.common.joining import is_spread
+from ftrain.launch.common.checkpoints.direct_uploads import write_in_bucket
+from ftrain.launch.common.validation.joining import is_spread
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.publishing import Publishing

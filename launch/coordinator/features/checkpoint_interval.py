@@ -12,7 +12,13 @@ from ftrain.checkpoint.interval import Interval, Reason, best_interval_s, follow
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.events import Event, IntervalEvent, WrittenData, WrittenEvent, parse_event
+from ftrain.launch.common.run_files.events import (
+    Event,
+    IntervalEvent,
+    WrittenData,
+    WrittenEvent,
+    parse_event,
+)
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 

@@ -21,8 +21,8 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TimingOrder,
 )
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.events import Event, ProbeEvent, SlowdownEvent
-from ftrain.launch.common.telemetry_log import TelemetryLog, verdict_event
+from ftrain.launch.common.run_files.events import Event, ProbeEvent, SlowdownEvent
+from ftrain.launch.common.run_files.telemetry_log import TelemetryLog, verdict_event
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
 from ftrain.launch.coordinator.features.hardware import JobHardware
 from ftrain.launch.coordinator.features.repair import ReplicaRepair

@@ -14,9 +14,13 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.direct_uploads import InBucket, read_in_bucket, write_in_bucket
-from ftrain.launch.common.events import CopiedEvent, Event, WrittenData, WrittenEvent
-from ftrain.launch.common.joining import DirectoryCheck, is_spread
+from ftrain.launch.common.checkpoints.direct_uploads import (
+    InBucket,
+    read_in_bucket,
+    write_in_bucket,
+)
+from ftrain.launch.common.run_files.events import CopiedEvent, Event, WrittenData, WrittenEvent
+from ftrain.launch.common.validation.joining import DirectoryCheck, is_spread
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
 from ftrain.launch.coordinator.features.uploads import Uploads
 

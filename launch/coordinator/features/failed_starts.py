@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.events import FailedStartEvent
+from ftrain.launch.common.run_files.events import FailedStartEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.reporting.incidents import FailedStarts

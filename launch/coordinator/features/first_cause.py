@@ -9,7 +9,7 @@ from typing import Self, cast
 
 from ftrain._compat.attributes import released_attributes
 from ftrain.comms.protocol.messages import FailureKind, NodeReport, Notice, RankFailure
-from ftrain.launch.common.events import Event
+from ftrain.launch.common.run_files.events import Event
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.reporting.incidents import Tracebacks, is_script_error

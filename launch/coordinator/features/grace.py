@@ -13,7 +13,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.files import NewFile, page_buffer
 from ftrain.comms.files.background import off_loop
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.events import Event, MemoryEvent, WrittenEvent
+from ftrain.launch.common.run_files.events import Event, MemoryEvent, WrittenEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.snapshot.memory import in_words
 

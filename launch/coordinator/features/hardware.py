@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Self
 
 from ftrain.comms.protocol.messages import HardwareFinding, NodeReport, Notice
-from ftrain.launch.common.events import Event, HardwareData, HardwareEvent
+from ftrain.launch.common.run_files.events import Event, HardwareData, HardwareEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 
 _Findings = tuple[HardwareFinding, ...]

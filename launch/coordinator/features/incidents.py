@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 
 from ftrain.comms.protocol.messages import Formation, LastStepAge, NodeReport, Notice
-from ftrain.launch.common.events import UnrecoveredEvent
+from ftrain.launch.common.run_files.events import UnrecoveredEvent
 from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
 from ftrain.launch.coordinator.features.base import (
     EffectHandlers,

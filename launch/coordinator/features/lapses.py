@@ -28,7 +28,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.timers import sleep_aligned
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.remote_copies import RemoteCopies
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.observations import Observed

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.user_requests import USER_STOP
+from ftrain.launch.common.run_files.user_requests import USER_STOP
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
 from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.coordinator.features.publishing import Publishing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftrain.comms.protocol.messages import Formation, Notice
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.events import RunningEvent
+from ftrain.launch.common.run_files.events import RunningEvent
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.own_checkpoints import first_start_notice

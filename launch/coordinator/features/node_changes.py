@@ -11,8 +11,8 @@ import msgspec
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.timers import sleep_aligned
-from ftrain.launch.common.events import NodesData, SparesData
-from ftrain.launch.common.formatting import count_text
+from ftrain.launch.common.output.formatting import count_text
+from ftrain.launch.common.run_files.events import NodesData, SparesData
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.nodes import HostNames
 from ftrain.launch.reporting.summary import LaunchSummary

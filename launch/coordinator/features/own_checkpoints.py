@@ -12,8 +12,12 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Formation, NodeReport, Notice, OwnCheckpoint, ScriptStart
 from ftrain.configs.schema import LaunchConfig
-from ftrain.launch.common.arguments import without_secrets
-from ftrain.launch.common.own_checkpoints import content_digest, find_matches, resume_arguments
+from ftrain.launch.common.checkpoints.own_checkpoints import (
+    content_digest,
+    find_matches,
+    resume_arguments,
+)
+from ftrain.launch.common.validation.arguments import without_secrets
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.recovery.protocol.membership.script_progress import ScriptProgress, script_start
 

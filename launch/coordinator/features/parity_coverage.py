@@ -8,7 +8,7 @@ from typing import Self
 
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodeReport, Notice
-from ftrain.launch.common.parity_groups import protection_text
+from ftrain.launch.common.validation.parity_groups import protection_text
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.incidents import Incidents
 from ftrain.launch.coordinator.features.progress import protected_everywhere

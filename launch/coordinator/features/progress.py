@@ -11,7 +11,7 @@ from typing import Self
 
 from ftrain.comms.protocol.messages import LastStepAge, NodeReport, Notice, VersionId
 from ftrain.comms.timers import sleep_aligned
-from ftrain.launch.common.events import Event, TotalStepsEvent
+from ftrain.launch.common.run_files.events import Event, TotalStepsEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.lapses import JobLapses
 from ftrain.launch.reporting.incidents import IncidentRecord

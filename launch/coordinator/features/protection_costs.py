@@ -9,7 +9,7 @@ from typing import Self
 from ftrain._compat.attributes import released_attributes
 from ftrain.comms.protocol.messages import NO_MTBF, MemoryLevel, Mtbf, NodeReport, Notice
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.events import (
+from ftrain.launch.common.run_files.events import (
     Event,
     MemoryData,
     OverheadEvent,

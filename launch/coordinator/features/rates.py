@@ -8,7 +8,8 @@ from typing import Self
 
 from ftrain.comms.protocol.messages import Formation, MeasuredRates
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.formatting import age_text, size_text
+from ftrain.launch.common.run_files.events import (
     Event,
     FetchedEvent,
     ParityData,
@@ -16,8 +17,7 @@ from ftrain.launch.common.events import (
     RebuiltEvent,
     WrittenEvent,
 )
-from ftrain.launch.common.formatting import age_text, size_text
-from ftrain.launch.common.parity_groups import guard_groups
+from ftrain.launch.common.validation.parity_groups import guard_groups
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.recovery.protocol.rates import SLOW_REBUILD_S, RateMeter, planner_rates
 

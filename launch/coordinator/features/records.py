@@ -9,12 +9,12 @@ from contextlib import suppress
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import Formation, Notice
-from ftrain.launch.common.joining import is_spread
+from ftrain.launch.common.object_store.remote_copies import store_client
 from ftrain.launch.common.records.bucket import BucketRecords
 from ftrain.launch.common.records.catalog import is_relayed
 from ftrain.launch.common.records.files import RecordFiles
 from ftrain.launch.common.records.relay import RecordsReply
-from ftrain.launch.common.remote_copies import store_client
+from ftrain.launch.common.validation.joining import is_spread
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.record_relay import RecordRelay

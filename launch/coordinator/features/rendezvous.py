@@ -6,7 +6,7 @@ import asyncio
 
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.messages import Formation, RestorePlan, StoreOpened
-from ftrain.launch.common.events import FormationEvent
+from ftrain.launch.common.run_files.events import FormationEvent
 from ftrain.launch.coordinator.features.base import (
     EffectHandlers,
     JobContext,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.protocol.messages import Notice, VersionId
-from ftrain.launch.common.save_messages import SaveAnswer, SaveOrder, SaveRequest
+from ftrain.launch.common.checkpoints.save_messages import SaveAnswer, SaveOrder, SaveRequest
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.save_requests import takes_snapshots
 from ftrain.launch.coordinator.features.uploads import Uploads

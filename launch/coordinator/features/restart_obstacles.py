@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.events import CannotRestartEvent, Event
+from ftrain.launch.common.run_files.events import CannotRestartEvent, Event
 from ftrain.launch.coordinator.features.base import JobFeature
 
 

@@ -13,7 +13,7 @@ from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.events import Event, SpikeData, SpikeEvent
+from ftrain.launch.common.run_files.events import Event, SpikeData, SpikeEvent
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.publishing import Publishing

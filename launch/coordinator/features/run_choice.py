@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ftrain.comms.protocol.messages import Formation, Notice
-from ftrain.launch.common.events import ChoiceEvent, Event
+from ftrain.launch.common.run_files.events import ChoiceEvent, Event
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.publishing import Publishing
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftrain.comms.protocol.messages import Notice, VersionId
-from ftrain.launch.common.events import Event, SaveEvent
+from ftrain.launch.common.run_files.events import Event, SaveEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 
 

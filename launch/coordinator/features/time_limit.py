@@ -14,9 +14,9 @@ from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
 from ftrain.comms.timers import sleep_aligned
-from ftrain.launch.common.events import Event, WrittenData, WrittenEvent
-from ftrain.launch.common.formatting import age_text
-from ftrain.launch.common.slurm import Allocation
+from ftrain.launch.common.cluster.slurm import Allocation
+from ftrain.launch.common.output.formatting import age_text
+from ftrain.launch.common.run_files.events import Event, WrittenData, WrittenEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.grace import GraceCheck

@@ -21,8 +21,8 @@ from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.protocol.messages import CTRL_C, Notice
 from ftrain.comms.timers import sleep_aligned
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.launch.common.save_messages import SaveOrder
-from ftrain.launch.common.user_requests import USER_STOP
+from ftrain.launch.common.checkpoints.save_messages import SaveOrder
+from ftrain.launch.common.run_files.user_requests import USER_STOP
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.save_requests import takes_snapshots

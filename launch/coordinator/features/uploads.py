@@ -13,10 +13,10 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice, StopRequest
-from ftrain.launch.common.events import CopiedEvent, CopyFailedEvent, WarningEvent
-from ftrain.launch.common.prefix_lease import PrefixLease, job_holder, job_token
-from ftrain.launch.common.remote_copies import RemoteCopies
-from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
+from ftrain.launch.common.object_store.prefix_lease import PrefixLease, job_holder, job_token
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies
+from ftrain.launch.common.object_store.upload_orders import UploadHeartbeat, UploadResult
+from ftrain.launch.common.run_files.events import CopiedEvent, CopyFailedEvent, WarningEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
 from ftrain.launch.coordinator.features.checkpoint_interval import elapsed_s
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher

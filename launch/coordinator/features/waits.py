@@ -15,9 +15,9 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import FleetObstacle, NodeReport, Notice
 from ftrain.comms.protocol.waits import Wait
 from ftrain.configs.schema import FleetConfig
-from ftrain.launch.common.events import WaitData
-from ftrain.launch.common.slurm import STOP_DEADLINE
-from ftrain.launch.common.waits import WaitTracker, wait_text
+from ftrain.launch.common.cluster.slurm import STOP_DEADLINE
+from ftrain.launch.common.run_files.events import WaitData
+from ftrain.launch.common.run_files.waits import WaitTracker, wait_text
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.steering import TICK_S
 from ftrain.recovery.protocol.membership.membership import Membership

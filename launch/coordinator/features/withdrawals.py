@@ -7,7 +7,7 @@ from collections.abc import Collection
 from functools import partial
 
 from ftrain.comms.protocol.messages import NodeReport, VersionId
-from ftrain.launch.common.events import Event, WithdrawnEvent
+from ftrain.launch.common.run_files.events import Event, WithdrawnEvent
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.restores import Restores

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from typing import Any
 
-from ftrain.launch.common.events import ProbeEvent
+from ftrain.launch.common.run_files.events import ProbeEvent
 from ftrain.launch.reporting.export.charts import BLUE, INK, RED, Figure, Trace
 from ftrain.launch.reporting.history import JobHistory, RunHistory
 

@@ -16,7 +16,14 @@ import jinja2
 import numpy as np
 from plotly.offline import get_plotlyjs
 
-from ftrain.launch.common.events import (
+from ftrain.launch.common.output.formatting import (
+    age_text,
+    checks_text,
+    count_text,
+    end_text,
+    size_text,
+)
+from ftrain.launch.common.run_files.events import (
     AuditEvent,
     CopyFailedEvent,
     DatasetEvent,
@@ -30,7 +37,6 @@ from ftrain.launch.common.events import (
     TracebackEvent,
     WithdrawnEvent,
 )
-from ftrain.launch.common.formatting import age_text, checks_text, count_text, end_text, size_text
 from ftrain.launch.reporting.diagnosis import syndrome_text
 from ftrain.launch.reporting.export import charts, heat_map
 from ftrain.launch.reporting.export.output import replacing

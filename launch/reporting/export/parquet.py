@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from ftrain.launch.common.events import Event, event_fields
+from ftrain.launch.common.run_files.events import Event, event_fields
 from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import JobHistory, RunHistory, Verdict, link_delays
 from ftrain.launch.reporting.steps import Chunk, generation_of, is_number, read_chunks, step_of

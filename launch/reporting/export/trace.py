@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ftrain.launch.common.events import TextEvent
+from ftrain.launch.common.run_files.events import TextEvent
 from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import JobHistory, RunHistory
 from ftrain.launch.reporting.steps import generation_of, read_chunks, step_of

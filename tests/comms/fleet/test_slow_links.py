@@ -14,7 +14,7 @@ from ftrain.comms.fleet.ring.counters import LinkTraffic, TcpState
 from ftrain.comms.fleet.ring.lanes import _busy_s, _Sending, read_tcp_state
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.handshake import Identity
-from ftrain.launch.common.events import VerdictEvent, read_log, write_fleet_notice
+from ftrain.launch.common.run_files.events import VerdictEvent, read_log, write_fleet_notice
 
 
 def notices(intervals, order=(2, 0, 1), width=1):

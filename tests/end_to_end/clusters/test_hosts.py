@@ -19,7 +19,12 @@ from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, SnapshotConfig
-from ftrain.launch.common.joining import HostDetails, arguments_warning, difference, join_request
+from ftrain.launch.common.validation.joining import (
+    HostDetails,
+    arguments_warning,
+    difference,
+    join_request,
+)
 from ftrain.recovery.node_file import node_file_path, read_node_file
 
 WAITS = """

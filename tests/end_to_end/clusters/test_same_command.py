@@ -20,7 +20,7 @@ from ftrain.comms.errors import AuthenticationError, PeerLostError, RunDirectory
 from ftrain.comms.job import JobSpec
 from ftrain.comms.transport.channel import Identity, connect, serve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
-from ftrain.launch.common.joining import join_request
+from ftrain.launch.common.validation.joining import join_request
 from ftrain.launch.coordinator import host_registry
 from ftrain.launch.supervisor import secret_file
 from ftrain.launch.supervisor.rendezvous import Rendezvous, scheduler_index

@@ -12,7 +12,7 @@ from launching import FTRAIN, Launch, launched, run_launch, wait_for
 from s3_server import free_port
 from test_slurm import REPLICA_GROUP
 
-from ftrain.launch.common.checkpoint_location import open_place
+from ftrain.launch.common.checkpoints.checkpoint_location import open_place
 
 pytestmark = pytest.mark.end_to_end
 

@@ -12,7 +12,7 @@ import pytest
 from launching import Launch, launched, run_launch, wait_for
 from small_disk import small_disk
 
-from ftrain.launch.common.children import children_of
+from ftrain.launch.common.processes.children import children_of
 from ftrain.recovery.injection.coordinator_hold import hold_coordinator, let_go
 from ftrain.recovery.node_file import node_file_path, read_node_file
 

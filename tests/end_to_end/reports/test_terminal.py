@@ -16,7 +16,7 @@ from tqdm import tqdm
 
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.agent.lines import TerminalLines
-from ftrain.launch.common.console import Console
+from ftrain.launch.common.output.console import Console
 
 DEBUGGED = """
 import torch, torch.distributed as dist

@@ -19,7 +19,7 @@ from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.group_stores import GroupStores
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
-from ftrain.launch.common.children import children_of
+from ftrain.launch.common.processes.children import children_of
 from ftrain.launch.worker.messages import Forked, ForkRequest, RankSpec
 from ftrain.snapshot.protocol.messages import ManagerStarted
 

@@ -6,7 +6,7 @@ from small_versions import save
 from test_recovery_state import released_log
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.launch.common.events import FormationEvent, read_log
+from ftrain.launch.common.run_files.events import FormationEvent, read_log
 from ftrain.launch.reporting.summary import RunSummary
 
 

@@ -14,7 +14,7 @@ from missing_calls import OLD_KERNEL, thread_without
 from test_front import WAITING, began
 from test_memory_short import EVERY_5, TRAIN, assert_trained_exactly, published
 
-from ftrain.launch.common.children import children_of
+from ftrain.launch.common.processes.children import children_of
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
 
 # Imported by every Python process of the launch before anything else.

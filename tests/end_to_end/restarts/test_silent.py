@@ -14,7 +14,7 @@ import pytest
 from launching import Launch, launched, wait_for
 
 from ftrain.comms.monitoring.events import read_events
-from ftrain.launch.common.heartbeat import HeartbeatMonitor
+from ftrain.launch.common.processes.heartbeat import HeartbeatMonitor
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
 

@@ -8,7 +8,7 @@ import pytest
 from launching import launched, wait_for
 from slow_exits import CORE_PATTERN, SOURCE, core_segments, is_whole, needs_core_files, unreaped
 
-from ftrain.launch.common.exits import is_exiting
+from ftrain.launch.common.processes.exits import is_exiting
 
 TRAINING = """
 import atexit, pathlib, time, torch, ftrain

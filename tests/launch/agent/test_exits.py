@@ -21,8 +21,8 @@ from slow_exits import SOURCE, is_whole, needs_core_files
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.agent.reaper import Reaper
-from ftrain.launch.common import exits
-from ftrain.launch.common.exits import (
+from ftrain.launch.common.processes import exits
+from ftrain.launch.common.processes.exits import (
     ExitProgress,
     all_children,
     exits_by_itself,

@@ -19,8 +19,8 @@ from ftrain.comms.protocol.messages import (
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent import hardware
 from ftrain.launch.agent.hardware import HardwareMonitor, Source
-from ftrain.launch.common.events import event_fields, parse_event
-from ftrain.launch.common.hardware import read_ports
+from ftrain.launch.common.cluster.hardware import read_ports
+from ftrain.launch.common.run_files.events import event_fields, parse_event
 from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
 from ftrain.launch.coordinator.features.hardware import JobHardware
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary, report_lines

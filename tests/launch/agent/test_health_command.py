@@ -13,7 +13,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.agent.health import HealthCheck
 from ftrain.launch.agent.reaper import Reaper
-from ftrain.launch.common.health_command import require_runnable
+from ftrain.launch.common.validation.health_command import require_runnable
 
 pytestmark = pytest.mark.usefixtures("no_other_children")
 

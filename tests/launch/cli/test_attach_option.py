@@ -8,7 +8,7 @@ import pytest
 import ftrain
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.cli.verify import _compare
-from ftrain.launch.common.launchers import refuse_launcher
+from ftrain.launch.common.validation.launchers import refuse_launcher
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.recovery.protocol.divergence import TraceRecord

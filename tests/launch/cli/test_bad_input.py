@@ -11,8 +11,8 @@ import pytest
 
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.launch.cli import main
-from ftrain.launch.common.run_directory import open_run_directory
-from ftrain.launch.common.script import check_script
+from ftrain.launch.common.run_files.run_directory import open_run_directory
+from ftrain.launch.common.validation.script import check_script
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli import main
 from ftrain.launch.cli.inspection import _rows, _verify
-from ftrain.launch.common.checkpoint_location import open_place
-from ftrain.launch.common.formatting import age_text, parse_size, size_text
+from ftrain.launch.common.checkpoints.checkpoint_location import open_place
+from ftrain.launch.common.output.formatting import age_text, parse_size, size_text
 
 
 @pytest.fixture

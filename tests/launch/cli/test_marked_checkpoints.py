@@ -19,7 +19,7 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.remote_copies import RemoteCopies, fetch_newest
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies, fetch_newest
 from ftrain.runtime.dcp import FtrainReader, FtrainWriter
 
 

@@ -8,8 +8,8 @@ from launching import wait_for
 from ftrain.comms.protocol.waits import Wait
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.cli import main, save_and_stop
-from ftrain.launch.common.user_requests import Inbox, requests_folder
-from ftrain.launch.common.waits import recorded
+from ftrain.launch.common.run_files.user_requests import Inbox, requests_folder
+from ftrain.launch.common.run_files.waits import recorded
 from ftrain.launch.supervisor.scheduler_job import RunEndedError, SchedulerJob
 from ftrain.launch.supervisor.user_commands import rendezvous_check
 

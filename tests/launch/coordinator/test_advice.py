@@ -7,7 +7,7 @@ from typing import Any
 
 from ftrain.comms.protocol.messages import NodeReport, NodeState, ProtectionCost, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.events import WrittenData, parse_event
+from ftrain.launch.common.run_files.events import WrittenData, parse_event
 from ftrain.launch.coordinator.features.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.exporter.collector import _protection_samples
 from ftrain.launch.reporting.status import protection_status

@@ -22,8 +22,8 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
-from ftrain.launch.common import remote_copies
-from ftrain.launch.common.events import WrittenData, WrittenEvent, parse_event
+from ftrain.launch.common.object_store import remote_copies
+from ftrain.launch.common.run_files.events import WrittenData, WrittenEvent, parse_event
 from ftrain.launch.coordinator.features.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.coordinator.features.checkpoint_rate import CheckpointRate
 from ftrain.launch.coordinator.features.checkpoint_timer import CheckpointTimer

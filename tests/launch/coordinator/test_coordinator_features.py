@@ -21,8 +21,8 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common.events import parse_event
-from ftrain.launch.common.step_numbers import StepNumbers
+from ftrain.launch.common.output.step_numbers import StepNumbers
+from ftrain.launch.common.run_files.events import parse_event
 from ftrain.launch.coordinator import admission
 from ftrain.launch.coordinator.features import base, standard
 from ftrain.launch.coordinator.features.audits import Audits

@@ -10,7 +10,11 @@ import pytest
 from ftrain.comms.job import Election, JobSpec
 from ftrain.comms.store.base import Leader
 from ftrain.configs.schema import DetectionConfig, FtrainConfig, LaunchConfig
-from ftrain.launch.common.leader_address import coordinator_address, following_leaders, set_leader
+from ftrain.launch.common.coordination.leader_address import (
+    coordinator_address,
+    following_leaders,
+    set_leader,
+)
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.launch.coordinator.takeover import announce_to_missing, probe_host
 

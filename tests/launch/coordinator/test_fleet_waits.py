@@ -8,7 +8,7 @@ import pytest
 
 from ftrain.comms.protocol.messages import FleetObstacle, NodeReport, NodeState
 from ftrain.configs.schema import FleetConfig
-from ftrain.launch.common.notifications import LONG_WAIT_S, EventNotifications, Run
+from ftrain.launch.common.output.notifications import LONG_WAIT_S, EventNotifications, Run
 from ftrain.launch.coordinator.features.waits import fleet_wait
 from ftrain.recovery.protocol.membership.transitions import Phase
 

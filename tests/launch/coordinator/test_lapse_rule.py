@@ -16,7 +16,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
-from ftrain.launch.common.events import MemoryData, parse_event
+from ftrain.launch.common.run_files.events import MemoryData, parse_event
 from ftrain.launch.coordinator.features.lapses import JobLapses
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol import lapses

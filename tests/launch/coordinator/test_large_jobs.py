@@ -24,7 +24,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.pacing import report_interval_s
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
-from ftrain.launch.common.size_limits import NODES_MAX, require_supported_size
+from ftrain.launch.common.validation.size_limits import NODES_MAX, require_supported_size
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.recovery.protocol.membership.node import NodeMember
 from ftrain.recovery.protocol.membership.records import OpenIncident

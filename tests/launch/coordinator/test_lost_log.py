@@ -17,7 +17,7 @@ from ftrain.checkpoint.interval import Interval
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, RestorePlan, VersionId
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.coordinator.features.audits import Audits
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.failure_rate import JobFailureRate

@@ -8,7 +8,7 @@ from coordinated_job import running
 from test_coordinator_features import Job
 
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.common.save_messages import SaveOrder, SaveRequest
+from ftrain.launch.common.checkpoints.save_messages import SaveOrder, SaveRequest
 from ftrain.launch.coordinator.features.requested_saves import RequestedSaves
 from ftrain.launch.coordinator.features.uploads import Uploads
 

@@ -9,8 +9,8 @@ import pytest
 
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common.events import CopiedEvent, WrittenData, WrittenEvent
-from ftrain.launch.common.slurm import Allocation, requeue_note
+from ftrain.launch.common.cluster.slurm import Allocation, requeue_note
+from ftrain.launch.common.run_files.events import CopiedEvent, WrittenData, WrittenEvent
 from ftrain.launch.coordinator.features.time_limit import TimeLimit
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.records import MembershipHard

@@ -12,8 +12,8 @@ from ftrain.checkpoint.protocol.upload_risk import Machines, upload_interval_s
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import ObjectStoreError, UsageError
 from ftrain.comms.protocol.messages import JoinAnswer
-from ftrain.launch.common.direct_uploads import InBucket, read_in_bucket
-from ftrain.launch.common.joining import DirectoryCheck, JobBucket, check_directory
+from ftrain.launch.common.checkpoints.direct_uploads import InBucket, read_in_bucket
+from ftrain.launch.common.validation.joining import DirectoryCheck, JobBucket, check_directory
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.upload_risk import UploadRisk

@@ -17,7 +17,7 @@ import yaml
 from prometheus_server import MONITORING, get, promtool
 
 from ftrain.comms.monitoring.events import EventLog
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.exporter.catalog import HELP, PREFIX
 from ftrain.launch.exporter.collector import (
     LOGGED_NAMES_MAX,

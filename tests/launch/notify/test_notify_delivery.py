@@ -15,8 +15,8 @@ from webhook import TOKEN, receiving
 
 from ftrain.configs.parser.resolve import resolve, to_overrides
 from ftrain.launch.cli import main
-from ftrain.launch.common import notifications
-from ftrain.launch.common.notifications import EventNotifications, Run, notification
+from ftrain.launch.common.output import notifications
+from ftrain.launch.common.output.notifications import EventNotifications, Run, notification
 from ftrain.launch.notify import outbox, receivers, sender
 from ftrain.launch.notify.outbox import Outbox
 from ftrain.launch.notify.receivers import Command, DeliveryError, Webhook, payload

@@ -17,9 +17,9 @@ from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.protocol.messages import Formation, RestoreLevel, RestorePlan, VersionId
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.events import WaitData
-from ftrain.launch.common.run_directory import RunRecord
-from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
+from ftrain.launch.common.run_files.events import WaitData
+from ftrain.launch.common.run_files.run_directory import RunRecord
+from ftrain.launch.common.run_files.status_file import Presence, StatusFile, read_status_file
 from ftrain.launch.coordinator.features.progress import Rate
 from ftrain.launch.exporter.collector import JobSource
 from ftrain.launch.reporting.hosts import (

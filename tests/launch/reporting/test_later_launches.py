@@ -17,8 +17,8 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
-from ftrain.launch.common.console import progress_text
-from ftrain.launch.common.events import FormationEvent, RunningEvent
+from ftrain.launch.common.output.console import progress_text
+from ftrain.launch.common.run_files.events import FormationEvent, RunningEvent
 from ftrain.launch.coordinator.features.progress import Progress
 from ftrain.launch.coordinator.last_line import last_line
 from ftrain.launch.reporting.incidents import ResumeRecord

@@ -20,7 +20,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
 from ftrain.launch.agent.copy_times import CopyTimes
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.coordinator.features.protection_costs import ProtectionCosts
 from ftrain.launch.reporting.schedule import ScheduleRules, schedule_of
 from ftrain.launch.reporting.status import NodeStatus, RankStatus, protection_status

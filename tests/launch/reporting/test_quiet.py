@@ -13,7 +13,7 @@ from ftrain.comms.files.run_files import make_run_directory
 from ftrain.comms.protocol.messages import Notice
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.agent.fork_server_client import ForkServerClient
-from ftrain.launch.common.run_directory import open_run_directory
+from ftrain.launch.common.run_files.run_directory import open_run_directory
 from ftrain.launch.coordinator.repeats import RepeatedNotices
 from ftrain.launch.reporting.summary import Account
 from ftrain.launch.supervisor.fleet import _lock_directory

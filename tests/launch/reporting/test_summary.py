@@ -7,7 +7,7 @@ import pytest
 from locations import ROOT
 
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.reporting.status import SavedStatus
 from ftrain.launch.reporting.summary import RunSummary, SummarizingLog
 from ftrain.snapshot.flush import Written

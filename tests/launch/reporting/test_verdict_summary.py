@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.exporter.collector import CULPRITS_MAX, JobSource, RunCollector
 from ftrain.launch.reporting.export import heat_map
 from ftrain.launch.reporting.status import DiagnosisStatus

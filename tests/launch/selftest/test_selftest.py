@@ -19,7 +19,7 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.cli import commands
 from ftrain.launch.cli.selftest import report_text
-from ftrain.launch.common.events import IncidentEvent
+from ftrain.launch.common.run_files.events import IncidentEvent
 from ftrain.launch.selftest import checks, network, run
 from ftrain.launch.selftest.hosts import Hosts
 from ftrain.launch.selftest.phases import Phase, run_phase

@@ -10,7 +10,7 @@ from ftrain.comms.errors import ConfigError
 from ftrain.comms.fleet.protocol.messages import Order, PeerStatus
 from ftrain.comms.fleet.protocol.place import Place
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common.fleet_job import FleetJob
+from ftrain.launch.common.coordination.fleet_job import FleetJob
 from ftrain.launch.coordinator.fleet_coordinator import machine_of
 from ftrain.launch.supervisor import fleet_network
 from ftrain.launch.supervisor.fleet_network import exposure_warnings, network_warnings, shared_port

@@ -8,7 +8,7 @@ import pytest
 
 import ftrain
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common.command_channel import FoundJob, with_hooks, without_hooks
+from ftrain.launch.common.processes.command_channel import FoundJob, with_hooks, without_hooks
 from ftrain.launch.supervisor.found_job import check_job, enter_job, misplaced_options
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import command_of

@@ -16,7 +16,7 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, RankFailure, RestorePlan, VersionId
 from ftrain.comms.store.etcd.messages import RANGE
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, StoreConfig
-from ftrain.launch.common.job_store import StoredJob, decode_job, open_job_store
+from ftrain.launch.common.coordination.job_store import StoredJob, decode_job, open_job_store
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous
 from ftrain.recovery.protocol.membership.records import MembershipHard, OpenIncident
 

@@ -19,8 +19,8 @@ from ftrain.comms.generated import command_digests
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.cli import main
-from ftrain.launch.common.run_directory import open_run_directory
-from ftrain.launch.common.script import check_script
+from ftrain.launch.common.run_files.run_directory import open_run_directory
+from ftrain.launch.common.validation.script import check_script
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.own_directory import DirectoryChoice
 from ftrain.runtime.extensions.experiment.records import Identity, Record, write_trainers

@@ -12,8 +12,8 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.cli import main
-from ftrain.launch.common import devices
-from ftrain.launch.common.script import check_program
+from ftrain.launch.common.cluster import devices
+from ftrain.launch.common.validation.script import check_program
 from ftrain.launch.supervisor.options import parse_launch
 
 VALUES = {

@@ -14,7 +14,7 @@ import pytest
 from locations import TESTS
 from serving import Rank, Serving, adopted, gone, until
 
-from ftrain.launch.common.children import children_of
+from ftrain.launch.common.processes.children import children_of
 from ftrain.launch.worker import rank_main
 from ftrain.launch.worker.fork_server import PRELOADED
 from ftrain.launch.worker.messages import ForkRequest, RankSpec, ScriptEdited

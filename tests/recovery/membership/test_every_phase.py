@@ -21,8 +21,8 @@ from ftrain.comms.protocol.messages import NodeGone, NodeStall, RankFailure, Sto
 from ftrain.comms.protocol.phases import PLACES
 from ftrain.comms.protocol.phases import Phase as RankPhase
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.notifications import EventNotifications, Run
-from ftrain.launch.common.waits import WaitTracker
+from ftrain.launch.common.output.notifications import EventNotifications, Run
+from ftrain.launch.common.run_files.waits import WaitTracker
 from ftrain.recovery.process_usage import Usage
 from ftrain.recovery.progress import ProgressTracker, stall_of
 from ftrain.recovery.protocol.membership.effects import EndJob, ReportStall

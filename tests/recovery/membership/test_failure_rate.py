@@ -14,7 +14,7 @@ from ftrain.comms.protocol.messages import (
     StopRequest,
 )
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.common import events
+from ftrain.launch.common.run_files import events
 from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE, JobFailureRate
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory, published_mtbf_s

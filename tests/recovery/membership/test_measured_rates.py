@@ -13,7 +13,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
-from ftrain.launch.common.events import parse_event
+from ftrain.launch.common.run_files.events import parse_event
 from ftrain.launch.coordinator.features.rates import JobRates
 from ftrain.recovery.protocol.rates import planner_rates
 

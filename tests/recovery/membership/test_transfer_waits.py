@@ -29,8 +29,8 @@ from ftrain.launch.agent import rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.transfers import NodeTransfers
 from ftrain.launch.cli.commands import main
-from ftrain.launch.common.events import WaitData
-from ftrain.launch.common.waits import WaitTracker, read_waits
+from ftrain.launch.common.run_files.events import WaitData
+from ftrain.launch.common.run_files.waits import WaitTracker, read_waits
 from ftrain.recovery.protocol.membership.effects import Handover
 from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
 from ftrain.recovery.protocol.membership.membership import Membership

@@ -17,8 +17,8 @@ from ftrain.comms.protocol.messages import NodeGone, Notice, RankFailure, StopRe
 from ftrain.comms.protocol.waits import Wait
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.cli.commands import main
-from ftrain.launch.common import waits
-from ftrain.launch.common.waits import WaitTracker, read_waits, recorded
+from ftrain.launch.common.run_files import waits
+from ftrain.launch.common.run_files.waits import WaitTracker, read_waits, recorded
 from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
 from ftrain.recovery.protocol.membership.membership import Membership

@@ -60,7 +60,7 @@ def break_the_set_up():
     argparse.ArgumentParser("features").print_help()
     plant("runtime.base.notices:_warning_module")
     warnings.warn("the script's own warning", stacklevel=1)
-    plant("launch.common.shared_segments:suppress")
+    plant("launch.common.processes.shared_segments:suppress")
     segment = SharedMemory(create=True, size=1)
     segment.close()
     segment.unlink()

@@ -4,7 +4,7 @@ import json
 import os
 import time
 
-from ftrain.launch.common.status_file import StatusFile
+from ftrain.launch.common.run_files.status_file import StatusFile
 
 
 def edit(path, **fields):

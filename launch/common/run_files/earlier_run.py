@@ -1,0 +1,40 @@
+"""Tells a user who may have meant a new run that this launch has found an earlier one."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.job import JobSpec
+from ftrain.launch.common.validation.arguments import difference_text
+
+
+def changed_arguments(job: JobSpec) -> list[str]:
+    """A note if there is a checkpoint to resume, and the last launch had other arguments.
+
+    Only the ranks know whether they resume it, and say so later.
+
+    The arguments are in ``job.json``, which only its owner can read: call this before replacing it.
+    """
+    checkpoint = job.config.checkpoint
+    with suppress(OSError, ValueError, LookupError, TypeError):  # a new run
+        before = json.loads(Path(job.run_dir, "job.json").read_bytes())["argv"]
+        changes = difference_text(before[1:], job.argv[1:])
+        if changes and checkpoint.enabled and DurableStore(checkpoint.dir).survey().versions:
+            return [f"the script's arguments differ from the last launch: {changes}"]
+    return []
+
+
+def new_run_advice(job: JobSpec) -> str:
+    """How to train from step 0.  A replica group needs other places to resume from."""
+    if not job.config.fleet.coordinator:
+        return "to train from step 0, launch with --new"
+    checkpoint = job.config.checkpoint
+    places = ["--run-dir"]
+    if checkpoint.dir and not Path(checkpoint.dir).is_relative_to(job.run_dir):
+        places.append("checkpoint.dir")
+    if checkpoint.remote:
+        places.append("checkpoint.remote")
+    return f"to start a new run, give another {' and '.join(places)}"
