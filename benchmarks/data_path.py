@@ -39,10 +39,10 @@ from data_path_nodes import (
 )
 from data_path_probe import CORES, Cost, build, measured, probed
 
+from ftrain.checkpoint.file_io.files import LocalFile, page_buffer
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
-from ftrain.checkpoint.storage.files import LocalFile, page_buffer
 from ftrain.comms.protocol.messages import (
     NodePlace,
     NodeReport,

@@ -29,8 +29,8 @@ import reedsolo
 from common import Record, print_table, write_results
 from summaries import condensed
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.formats.header import PAGE_BYTES
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.snapshot.erasure.code import ErasureCode
 from ftrain.snapshot.erasure.engines import Engine, Numpy, engine
 from ftrain.snapshot.parity.layout import BLOCK_BYTES

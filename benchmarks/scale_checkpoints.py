@@ -26,17 +26,17 @@ from pathlib import Path
 import torch
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile, Seen, unseen
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.formats.manifest import DurableVersion, file_name, stated_version
 from ftrain.checkpoint.formats.segment import ChunkRow, cut, footer_of, tail_of
+from ftrain.checkpoint.formats.striping import StripeCutter, Writers
 from ftrain.checkpoint.formats.summary import PartRow
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import LocalFile, Seen, unseen
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
-from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.state.tensors.sharding import GroupView, key_of

@@ -22,6 +22,8 @@ from common import print_table, write_results
 from obstore.store import S3Store
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile, page_buffer
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
@@ -32,8 +34,6 @@ from ftrain.checkpoint.remote.bucket import BucketStore
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.remote.upload import upload
-from ftrain.checkpoint.storage.files import LocalFile, page_buffer
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.protocol.messages import Share, VersionId
 
 KEY = "benchmark"

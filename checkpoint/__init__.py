@@ -9,6 +9,7 @@ From live tensors to storage:
 - ``capture/``: copies live tensors into a snapshot.
 - ``formats/``: the layout of snapshots, checkpoint files and manifests.
 - ``storage/``: the checkpoint directory.
+- ``file_io/``: reads and writes files, with direct I/O, retries and a rate limit.
 - ``remote/``: copies of checkpoints in an object store.
 - ``protocol/``: rules without I/O, for committing snapshots and for which checkpoints count.
 - ``destination.py``: opens the store that a job writes to, the directory or the bucket.

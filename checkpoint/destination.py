@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.protocol.bucket_access import BucketAccess
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import ConfigError
 

@@ -61,11 +61,11 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
 from ftrain.checkpoint.non_finite_scan import NonFinite, names_text, scan
 from ftrain.checkpoint.protocol.marks import Mark, Marks
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.expendable import marker_path
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.publisher import Contents, Publisher
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_view
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError, UsageError

@@ -38,7 +38,6 @@ Between nodes:
 - ``source.py``: one connection on which a thread asks another manager for data.
 - ``fetch.py``: sends and receives whole snapshots, or only their headers and indexes.
 - ``fetcher.py``, ``digest_index.py``: fetch chunks by their digests, and find them on the donor.
-- ``chunks.py``: serves ranges of snapshots and parity, and sums of them.
 - ``lanes.py``: threads that each work on one range of the node's data.
 
 Parity and checkpoints:

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from functools import cache, partial
 
 from ftrain.checkpoint.destination import open_store, write_limit
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.manifest import file_name
+from ftrain.checkpoint.formats.striping import StripeCutter, Writers
 from ftrain.checkpoint.protocol.bucket_access import NO_BUCKET, BucketAccess
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import VersionId

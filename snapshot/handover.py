@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from ftrain.checkpoint.destination import open_store
+from ftrain.checkpoint.file_io.files import page_buffer
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.image import ImageReader, small_image
+from ftrain.checkpoint.formats.striping import Writers
 from ftrain.checkpoint.protocol.bucket_access import NO_BUCKET, BucketAccess
-from ftrain.checkpoint.storage.files import page_buffer
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.striping import Writers
 from ftrain.comms.errors import FtrainError, StateError
 from ftrain.comms.protocol.messages import VersionId, WriteTask
 from ftrain.comms.transport.channel import Identity

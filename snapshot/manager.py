@@ -33,7 +33,6 @@ from ftrain.comms.transport.addresses import (
 from ftrain.comms.transport.channel import Channel, Identity, serve
 from ftrain.comms.transport.links import LocalLink
 from ftrain.comms.transport.local import LocalSocket, from_descriptor
-from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.counts import CountsReporter
 from ftrain.snapshot.fetch import serve_fetch
 from ftrain.snapshot.fetcher import Fetcher
@@ -44,6 +43,7 @@ from ftrain.snapshot.memory import in_words
 from ftrain.snapshot.memory_planner import MemoryPlanner
 from ftrain.snapshot.memory_watch import MemoryWatch
 from ftrain.snapshot.network import Interfaces, Network
+from ftrain.snapshot.parity.chunks import ChunkServer, Request
 from ftrain.snapshot.parity.protector import Made, Protector
 from ftrain.snapshot.parity.rebuilder import Rebuilder, Rebuilt
 from ftrain.snapshot.parity.scrubber import Scrubber

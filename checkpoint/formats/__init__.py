@@ -14,6 +14,7 @@ Checkpoints:
 
 - ``segment.py``: the layout of a segment file.
 - ``segment_writer.py``, ``segment_reader.py``: write segment files, and read and verify them.
+- ``striping.py``: divides replicated state among the writers, so that it is stored once.
 - ``summary.py``: the summary in a file's footer, which is all that publishing reads.
 - ``manifest.py``: the JSON file that publishes a checkpoint.
 - ``file_index.py``: the manifest's index of which files may hold which tensors.

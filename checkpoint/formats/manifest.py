@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeVar
 
 import msgspec
 
+from ftrain.checkpoint.file_io.files import LocalFile, ReadableFile, read_plain
+from ftrain.checkpoint.file_io.read_errors import retrying, unreadable
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.protocol.lineage import Fence
 from ftrain.checkpoint.protocol.marks import Marks
-from ftrain.checkpoint.storage.files import LocalFile, ReadableFile, read_plain
-from ftrain.checkpoint.storage.read_errors import retrying, unreadable
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import LostStage, VersionId
 from ftrain.comms.wire import BAD_INPUT

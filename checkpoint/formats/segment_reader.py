@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import xxhash
 
+from ftrain.checkpoint.file_io.files import ReadableFile, page_buffer
 from ftrain.checkpoint.formats.codecs import codec_of
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
@@ -26,7 +27,6 @@ from ftrain.checkpoint.formats.segment import (
 )
 from ftrain.checkpoint.formats.summary import Summary, has_small, summarise
 from ftrain.checkpoint.scatter import Home, bring_home, interleaved
-from ftrain.checkpoint.storage.files import ReadableFile, page_buffer
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import Share
 

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from ftrain.checkpoint.file_io.files import NewFile, page_buffer
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.chunk_encoder import ChunkEncoder, EncodedChunk, encode_chunk
 from ftrain.checkpoint.formats.codecs import RAW
 from ftrain.checkpoint.formats.digest import digest_of
@@ -28,11 +30,9 @@ from ftrain.checkpoint.formats.segment import (
     tail_of,
 )
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.formats.striping import Stripes
 from ftrain.checkpoint.formats.summary import PartRow, needed_parts
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import NewFile, page_buffer
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.striping import Stripes
 from ftrain.comms.errors import StateError
 
 if TYPE_CHECKING:

@@ -12,6 +12,7 @@ Checkpoints:
 
 - ``lineage.py``: decides which checkpoints belong to the run's history.
 - ``marks.py``: marks checkpoints that are bad, or that ``ftrain checkpoints rollback`` set aside.
+- ``retention.py``: decides which checkpoints to keep.
 - ``upload_risk.py``: the time between uploads on machines that may vanish.
 - ``bucket_access.py``: a host's settings for direct uploads.
 - ``overflows.py``: decides when a loss scaler's skipped updates mean that learning has stopped.

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from ftrain.checkpoint.file_io.files import LocalFile, ReadableFile
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.image_plan import ImagePlan
@@ -32,9 +34,11 @@ from ftrain.checkpoint.formats.manifest import (
 )
 from ftrain.checkpoint.formats.segment_reader import FileHead, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import stream_parts
+from ftrain.checkpoint.formats.striping import Stripes
 from ftrain.checkpoint.formats.summary import needed_parts
 from ftrain.checkpoint.protocol.lineage import Fence, newest, next_fence
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.remote.common_history import remember
 from ftrain.checkpoint.remote.fetch import store_fences
 from ftrain.checkpoint.remote.read_ahead import ObjectReader, ReadAheadFile
@@ -42,10 +46,6 @@ from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
 from ftrain.checkpoint.remote.upload import object_name, stream_object
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import LocalFile, ReadableFile
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
-from ftrain.checkpoint.storage.striping import Stripes
 from ftrain.checkpoint.storage.versions import Damaged, Files, Marked, Survey, find_version
 from ftrain.comms.errors import ObjectStoreError, StateError
 from ftrain.comms.files.background import briefly

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
+from ftrain.checkpoint.file_io.directory import explained, make_folders, replace_file
 from ftrain.checkpoint.formats.manifest import FenceFile
 from ftrain.checkpoint.protocol.lineage import newest
 from ftrain.checkpoint.remote.fetch import fetch_fences
 from ftrain.checkpoint.remote.protocol.messages import StoreHeld, StoreHold
 from ftrain.checkpoint.remote.store import RemoteStore
-from ftrain.checkpoint.storage.directory import explained, make_folders, replace_file
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import DivergedError
 

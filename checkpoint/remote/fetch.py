@@ -7,6 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import explained, fresh_name, make_folders, put_once
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile, page_buffer, sync_folder
+from ftrain.checkpoint.file_io.read_errors import exists
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.formats.manifest import FenceFile, FileRecord, decode_manifest
 from ftrain.checkpoint.formats.segment import HEADER, padded
@@ -14,10 +17,7 @@ from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import RawCopy, plan_copy
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
 from ftrain.checkpoint.remote.upload import object_name
-from ftrain.checkpoint.storage.directory import explained, fresh_name, make_folders, put_once
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import LocalFile, NewFile, page_buffer, sync_folder
-from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.comms.errors import CorruptionError, StateError
 
 _CHUNK_BYTES_AT_ONCE = 128 << 20  # a large chunk is itself read with several requests

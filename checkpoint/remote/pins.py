@@ -10,11 +10,11 @@ from contextlib import suppress
 
 import msgspec
 
+from ftrain.checkpoint.file_io.directory import explained, make_folders, replace_file
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.remote.records import is_copy_of
 from ftrain.checkpoint.remote.store import RemoteStore
-from ftrain.checkpoint.storage.directory import explained, make_folders, replace_file
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.wire import BAD_INPUT
 
 _COMMON_NAME = "uploaded_pins.json"

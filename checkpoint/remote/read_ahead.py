@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.files import ReadableFile, Seen, unseen
 from ftrain.checkpoint.formats.segment import padded
 from ftrain.checkpoint.formats.segment_reader import ReadsAhead, SegmentReader
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import ReadableFile, Seen, unseen
 
 _REQUEST_BYTES = 8 << 20
 _REQUESTS_AHEAD = 12
@@ -66,7 +66,7 @@ class ReadAheadFile:
             self._started = 0
 
     def read_into(self, offset: int, parts: Sequence[memoryview], seen: Seen = unseen) -> None:
-        """See :class:`~ftrain.checkpoint.storage.files.ReadableFile`."""
+        """See :class:`~ftrain.checkpoint.file_io.files.ReadableFile`."""
         found = self._take(offset, offset + sum(map(len, parts)))
         if found is None:
             self._file.read_into(offset, parts, seen)

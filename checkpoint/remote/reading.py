@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from ftrain.checkpoint.file_io.files import Seen, unseen
 from ftrain.checkpoint.remote.backends.interface import OpenObject
 from ftrain.checkpoint.remote.pieces import piece_names
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import Seen, unseen
 from ftrain.comms.errors import CorruptionError
 
 _RANGE_BYTES = 4 * 1024 * 1024  # of one request, which the client holds in its own memory
@@ -33,7 +33,7 @@ class _Range:
 
 
 class RemoteFile:
-    """A :class:`~ftrain.checkpoint.storage.files.ReadableFile` over ranged reads; thread-safe.
+    """A :class:`~ftrain.checkpoint.file_io.files.ReadableFile` over ranged reads; thread-safe.
 
     Raises CorruptionError when there is no such object, ObjectStoreError for all that is the
     store's fault, both here and when it is read.

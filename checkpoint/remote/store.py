@@ -19,6 +19,7 @@ from functools import partial
 
 import msgspec
 
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.manifest import (
     DIRECT_KEY,
     FenceFile,
@@ -35,14 +36,13 @@ from ftrain.checkpoint.formats.manifest import (
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence, completed, newest
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.remote.ownership import OWNER_NAME, PrefixOwnership, update
 from ftrain.checkpoint.remote.pieces import OBJECT_NAMES, stored_bytes
 from ftrain.checkpoint.remote.place import Place, Tagged
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.upload import object_name, require_object, upload
 from ftrain.checkpoint.storage.listing import MARKS_NAME, NEW_SEGMENT_NAMES
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version, survey_of
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import VersionId

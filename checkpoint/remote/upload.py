@@ -9,6 +9,7 @@ from functools import partial
 
 import msgspec
 
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import FileRecord, file_name, parse_manifest
 from ftrain.checkpoint.formats.segment import TRAILER_BYTES, Footer, place_of_footer
@@ -17,7 +18,6 @@ from ftrain.checkpoint.formats.segment_writer import copy_segment
 from ftrain.checkpoint.remote.pieces import PieceWriter, remove_later_pieces, stored_bytes
 from ftrain.checkpoint.remote.place import Place, Write
 from ftrain.checkpoint.remote.reading import RemoteFile
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, StateError
 
 _WRITE_BYTES = 1024 * 1024  # written, counted and paced at a time

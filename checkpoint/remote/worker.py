@@ -21,6 +21,7 @@ from typing import Any
 
 from ftrain.checkpoint.formats.manifest import DIRECT_KEY, FileRecord, stated_version
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.fetch import fetch, fetch_fences, fetch_files
 from ftrain.checkpoint.remote.pins import download_pins, upload_pins
@@ -52,7 +53,6 @@ from ftrain.checkpoint.remote.protocol.messages import (
 from ftrain.checkpoint.remote.records import is_copy_of, read_records, write_records
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.host.process import (
     die_with_parent,

@@ -11,14 +11,12 @@ Checkpoints:
 
 - ``durable.py``: ``DurableStore``, with one file for each rank and a manifest for each checkpoint.
 - ``versions.py``: the interface that it shares with ``checkpoint/remote/store.py``.
-- ``striping.py``: divides replicated state among the writers, so that it is stored once.
 - ``publisher.py``: turns the written files into a checkpoint.
 - ``listing.py``: reads a directory that other processes may be changing.
 - ``lazy_files.py``: opens a checkpoint's files as a reader needs them.
 
-Deleting:
+Deleting what ``checkpoint/protocol/retention.py`` does not keep:
 
-- ``retention.py``: decides which checkpoints to keep.
 - ``sweep.py``: deletes checkpoints and leftovers, in an order that survives a crash.
 - ``expendable.py``: what may be deleted when the disk is full.
 - ``unfinished_saves.py``: temporary folders for a script's own saves, and their removal.
@@ -28,12 +26,8 @@ Who may write:
 - ``lock.py``: the lock on a directory, which ends with its holder.
 - ``claim.py``: keeps a job out of a directory that was deleted or taken over.
 - ``ownership.py``: watches a job's claims, and decides what the loss of one means.
-
-Files:
-
-- ``directory.py``: names, and files and folders that survive a power cut.
-- ``files.py``: reads and writes local files, with direct I/O where possible.
-- ``rate_limit.py``: limits the bytes per second of several threads together.
-- ``read_errors.py``: tells a damaged file from a passing read error.
-- ``full_disk.py``: recognizes a full disk or an exhausted quota.
 """
+
+from ftrain._compat import moved_names
+
+__getattr__ = moved_names(__name__)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ftrain.checkpoint.storage.directory import CLAIM_SUFFIX, explained, make_folders, names_in
+from ftrain.checkpoint.file_io.directory import CLAIM_SUFFIX, explained, make_folders, names_in
 from ftrain.comms.errors import RunDirectoryError
 
 POLL_S = 0.1

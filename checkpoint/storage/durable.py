@@ -21,6 +21,18 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from ftrain.checkpoint.file_io.directory import (
+    explained,
+    fresh_name,
+    make_folders,
+    numbered,
+    put_once,
+    replace_file,
+    try_operations,
+)
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile, ReadableFile, sync_folder
+from ftrain.checkpoint.file_io.rate_limit import Pace
+from ftrain.checkpoint.file_io.read_errors import exists
 from ftrain.checkpoint.formats.codec import decode_entry
 from ftrain.checkpoint.formats.file_index import encode_index
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState
@@ -47,22 +59,14 @@ from ftrain.checkpoint.formats.segment_writer import (
     write_parts,
     write_stripes,
 )
+from ftrain.checkpoint.formats.striping import StripeCutter, Stripes, Writers
 from ftrain.checkpoint.formats.summary import require_complete
 from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.claim import Claim
-from ftrain.checkpoint.storage.directory import (
-    explained,
-    fresh_name,
-    make_folders,
-    numbered,
-    put_once,
-    replace_file,
-    try_operations,
-)
 from ftrain.checkpoint.storage.expendable import RoomMaker
-from ftrain.checkpoint.storage.files import LocalFile, NewFile, ReadableFile, sync_folder
 from ftrain.checkpoint.storage.listing import (
     FENCE_NAME,
     MARKS_NAME,
@@ -76,10 +80,6 @@ from ftrain.checkpoint.storage.listing import (
     read_marks,
     survey_directory,
 )
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.read_errors import exists
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
-from ftrain.checkpoint.storage.striping import StripeCutter, Stripes, Writers
 from ftrain.checkpoint.storage.sweep import remove_checkpoints, remove_unpublished, sweep_directory
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError

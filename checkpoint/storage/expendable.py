@@ -21,9 +21,10 @@ from typing import TypeVar
 
 import msgspec
 
+from ftrain.checkpoint.file_io.directory import names_in, numbered
+from ftrain.checkpoint.file_io.full_disk import device_of, named_errno
 from ftrain.checkpoint.formats.manifest import DurableVersion
-from ftrain.checkpoint.storage.directory import names_in, numbered
-from ftrain.checkpoint.storage.full_disk import device_of, named_errno
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.listing import (
     list_manifests,
     list_pinned,
@@ -31,7 +32,6 @@ from ftrain.checkpoint.storage.listing import (
     read_fences,
     survey_directory,
 )
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.sweep import remove_checkpoints, remove_unpublished
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError, RunDirectoryError

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.files import LocalFile, ReadableFile, Seen, unseen
 from ftrain.checkpoint.formats.file_index import FileIndex
 from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
-from ftrain.checkpoint.storage.files import LocalFile, ReadableFile, Seen, unseen
 from ftrain.comms.errors import CorruptionError
 
 _DESCRIPTORS_MAX = 128  # striped state has a file on every node, which may be thousands
@@ -105,7 +105,7 @@ class _File:
             self.where, self.nbytes = file.where, file.nbytes
 
     def read_into(self, offset: int, parts: Sequence[memoryview], seen: Seen = unseen) -> None:
-        """See :class:`~ftrain.checkpoint.storage.files.ReadableFile`."""
+        """See :class:`~ftrain.checkpoint.file_io.files.ReadableFile`."""
         with self._descriptors.using(self._path) as file:
             file.read_into(offset, parts, seen)
 

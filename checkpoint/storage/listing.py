@@ -6,6 +6,11 @@ import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import (
+    numbered,
+)
+from ftrain.checkpoint.file_io.files import read_plain
+from ftrain.checkpoint.file_io.read_errors import exists
 from ftrain.checkpoint.formats.manifest import (
     MANIFEST_BYTES_MAX,
     DurableVersion,
@@ -15,12 +20,7 @@ from ftrain.checkpoint.formats.manifest import (
 )
 from ftrain.checkpoint.protocol.lineage import Fence, completed, filed, settling
 from ftrain.checkpoint.protocol.marks import Marks
-from ftrain.checkpoint.storage.directory import (
-    numbered,
-)
-from ftrain.checkpoint.storage.files import read_plain
-from ftrain.checkpoint.storage.read_errors import exists
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.versions import Survey, survey_of
 from ftrain.comms.errors import CorruptionError, RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId

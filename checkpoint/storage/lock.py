@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ftrain.checkpoint.storage.directory import make_folders
+from ftrain.checkpoint.file_io.directory import make_folders
 from ftrain.comms.errors import RunDirectoryError
 
 _LOCK = "lock"

@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import explained
 from ftrain.checkpoint.storage.claim import POLL_S, Claim
-from ftrain.checkpoint.storage.directory import explained
 from ftrain.comms.errors import RunDirectoryError
 
 CHECK_EVERY_S = 1.0

@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.expendable import expendable, mark_expendable, marked_expendable
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.protocol.messages import LostStage, VersionId

@@ -6,11 +6,7 @@ import re
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from ftrain.checkpoint.formats.manifest import (
-    DurableVersion,
-    decode_manifest,
-)
-from ftrain.checkpoint.storage.directory import (
+from ftrain.checkpoint.file_io.directory import (
     explained,
     names_in,
     numbered,
@@ -18,7 +14,12 @@ from ftrain.checkpoint.storage.directory import (
     remove_matching,
     sync_if_there,
 )
-from ftrain.checkpoint.storage.files import sync_folder
+from ftrain.checkpoint.file_io.files import sync_folder
+from ftrain.checkpoint.formats.manifest import (
+    DurableVersion,
+    decode_manifest,
+)
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.listing import (
     FENCE_NAME,
     NEW_SEGMENT_NAMES,
@@ -27,7 +28,6 @@ from ftrain.checkpoint.storage.listing import (
     list_pinned,
     manifest_path,
 )
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import VersionId

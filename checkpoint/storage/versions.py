@@ -18,7 +18,7 @@ from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence
 from ftrain.checkpoint.protocol.marks import Mark, MarkKind, Marks
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 
 _V = TypeVar("_V", bound=PublishedVersion)

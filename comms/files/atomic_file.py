@@ -1,7 +1,7 @@
 """Replaces a small file so that no reader sees it half written.
 
 Nothing is synced.  For a file that must survive a power cut, see
-``checkpoint/storage/directory.py``.
+``checkpoint/file_io/directory.py``.
 """
 
 from __future__ import annotations

@@ -5,14 +5,16 @@ _NEW_PARENTS = {
     ("checkpoint", "checkpoint.capture"): (
         "change_detector copying frozen_tensors live_parts slots write_tracker"
     ),
+    ("checkpoint", "checkpoint.file_io"): "directory files read_errors",
     ("checkpoint", "checkpoint.formats"): (
         "codec codecs digest dtypes file_index frozen_block header image image_plan manifest "
-        "segment segment_reader segment_writer summary value_types"
+        "segment segment_reader segment_writer striping summary value_types"
     ),
-    ("checkpoint", "checkpoint.storage"): (
-        "directory files lazy_files listing lock publisher read_errors retention striping sweep "
-        "versions"
-    ),
+    ("checkpoint", "checkpoint.protocol"): "retention",
+    ("checkpoint", "checkpoint.storage"): "lazy_files listing lock publisher sweep versions",
+    ("checkpoint.storage", "checkpoint.file_io"): "directory files rate_limit read_errors",
+    ("checkpoint.storage", "checkpoint.formats"): "striping",
+    ("checkpoint.storage", "checkpoint.protocol"): "retention",
     ("comms", "comms.files"): ("atomic_file background disk_faults handoff paths"),
     ("comms", "comms.host"): (
         "file_size_limit host_memory kernel_files numa process process_handle source_files syscalls"
@@ -104,7 +106,7 @@ _NEW_PARENTS = {
     ),
     ("runtime.state", "runtime.step.observers"): "replica_comparison resizing",
     ("runtime.state.values", "runtime.script"): "objects",
-    ("snapshot", "snapshot.parity"): "bundle protector rebuilder scrubber stripes",
+    ("snapshot", "snapshot.parity"): "bundle chunks protector rebuilder scrubber stripes",
 }
 
 # Released prefix of an import path -> its replacement.  The longest match applies,
@@ -157,7 +159,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.frozen": ("checkpoint.capture.chunk_copier",),
     "checkpoint.gpu_streams": ("checkpoint.capture.gpu_streams", "checkpoint.device"),
     "checkpoint.late_tree": ("checkpoint.capture.late_tree",),
-    "checkpoint.pace": ("checkpoint.storage.rate_limit",),
+    "checkpoint.pace": ("checkpoint.file_io.rate_limit",),
     "checkpoint.pinned": ("checkpoint.device",),
     "checkpoint.remote.filesystems": ("_compat.arrow_s3",),
     "checkpoint.remote.trouble": ("checkpoint.remote.trouble", "_compat.arrow_s3"),
@@ -270,10 +272,10 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.step.lifecycle": ("runtime.step.generation", "runtime.step.optimizer_hooks"),
     "runtime.step.restore": ("runtime.step.restore.restorer",),
     "runtime.torch_interfaces": ("runtime.base.patching.catalog",),
-    "snapshot.chunks": ("snapshot.source", "snapshot.parity.damage"),
     "snapshot.counts": ("snapshot.counts",),
     "snapshot.lean": ("snapshot.memory_planner",),
     "snapshot.parity": ("snapshot.parity.layout",),
+    "snapshot.parity.chunks": ("snapshot.source", "snapshot.parity.damage"),
     "snapshot.parity_slots": ("snapshot.parity.slots",),
     "snapshot.remains": ("snapshot.parity.survivors",),
     "snapshot.survival": ("snapshot.parity.loss_probability",),

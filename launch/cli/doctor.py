@@ -16,7 +16,7 @@ from importlib import metadata
 from pathlib import Path
 
 import ftrain
-from ftrain.checkpoint.storage.files import takes_direct_io
+from ftrain.checkpoint.file_io.files import takes_direct_io
 from ftrain.comms.errors import StateError, UsageError
 from ftrain.comms.host.host_memory import available_memory_bytes, may_have_hidden_limit
 from ftrain.comms.host.numa import memory_nodes

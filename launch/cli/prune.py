@@ -7,8 +7,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore, find_version
 from ftrain.comms.errors import UsageError
 from ftrain.launch.common.checkpoints.checkpoint_location import open_place, store_text

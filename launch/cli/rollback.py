@@ -12,11 +12,11 @@ from typing import Any
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.protocol.marks import MarkKind, Marks
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lock import hold, hold_versions
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import Skip

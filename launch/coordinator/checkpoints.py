@@ -10,14 +10,14 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import names_in
+from ftrain.checkpoint.file_io.read_errors import exists
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.protocol.marks import MarkKind, Marks, unsound_after
-from ftrain.checkpoint.storage.directory import names_in
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.listing import SEGMENT_NAMES
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.checkpoint.storage.read_errors import exists
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import briefly

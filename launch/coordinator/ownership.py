@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import explained
 from ftrain.checkpoint.storage.claim import Claim
-from ftrain.checkpoint.storage.directory import explained
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.ownership import CHECK_EVERY_S, Ownership
 from ftrain.comms.errors import RunDirectoryError

@@ -27,9 +27,9 @@ from typing import Any
 
 import msgspec
 
-from ftrain.checkpoint.storage.directory import replace_file
+from ftrain.checkpoint.file_io.directory import replace_file
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue

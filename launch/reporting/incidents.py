@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.comms.errors import FleetLeftError
 from ftrain.comms.protocol.messages import (
     CheckOutcome,

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Formation, VersionId

@@ -17,9 +17,9 @@ import torch
 from msgspec.structs import replace
 
 from ftrain.checkpoint import device
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.pinning import PIECE_BYTES
-from ftrain.checkpoint.storage.files import LocalFile, NewFile
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.host.host_memory import available_memory_bytes

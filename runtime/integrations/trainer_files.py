@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from ftrain.checkpoint.destination import rank_store
+from ftrain.checkpoint.file_io.full_disk import lacks
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.expendable import (
     DELETING,
@@ -30,7 +31,6 @@ from ftrain.checkpoint.storage.expendable import (
     NEARBY,
     RoomMaker,
 )
-from ftrain.checkpoint.storage.full_disk import lacks
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ObjectStoreError
 from ftrain.comms.monitoring.telemetry import Word

@@ -11,6 +11,7 @@ Data:
 - ``bundle.py``: a node's snapshots as one run of bytes, cut into chunks.
 - ``layout.py``, ``slots.py``: the format of a node's parity, and the memory that holds it.
 - ``stripes.py``: sums over a stripe's chunks, for both encoding and rebuilding.
+- ``chunks.py``: serves ranges of snapshots and parity, and sums of them, to other nodes.
 - ``loss_probability.py``: how likely a snapshot is to be lost despite parity.
 
 Encoding:

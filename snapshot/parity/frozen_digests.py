@@ -14,10 +14,10 @@ from itertools import pairwise
 
 import xxhash
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES
 from ftrain.checkpoint.formats.header import Layout, sealed_header
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.snapshot.frozen_blocks import FrozenBlocks
 from ftrain.snapshot.lanes import ONE_LANE, Lanes

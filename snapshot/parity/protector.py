@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import PAGE_BYTES
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import (
     CorruptionError,
@@ -28,10 +28,10 @@ from ftrain.comms.protocol.messages import HeldParity, MemoryLevel, RoundId, Ver
 from ftrain.comms.protocol.ready import Address
 from ftrain.comms.timers import Ticker
 from ftrain.comms.transport.channel import Identity
-from ftrain.snapshot.chunks import node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.network import Connections, Network
+from ftrain.snapshot.parity.chunks import node_row, own_images
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import (
     NodeRow,

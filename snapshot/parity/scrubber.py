@@ -13,14 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TypeVar
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import CorruptionError, FtrainError, StateError
 from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import Mtbf, RoundId
 from ftrain.comms.transport.channel import Identity
-from ftrain.snapshot.chunks import ChunkServer
 from ftrain.snapshot.network import Connections, Network
+from ftrain.snapshot.parity.chunks import ChunkServer
 from ftrain.snapshot.parity.damage import describe, find_damage
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord
 from ftrain.snapshot.parity.slots import ParitySlots

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import StateError
 from ftrain.snapshot.erasure.engines import Engine
 from ftrain.snapshot.parity.bundle import Bundle

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.formats.image import ImageReader
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Rebuild, RoundId, VersionId
 from ftrain.snapshot.parity.bundle import Bundle

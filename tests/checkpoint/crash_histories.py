@@ -13,8 +13,8 @@ from disk_recorder import Death, Recorder
 from power_cuts import Key, Ledger, check
 from power_writer import KEEP, RANKS, RUN, image_of
 
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore, Survey
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import VersionId
 

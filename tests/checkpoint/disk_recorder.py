@@ -20,7 +20,7 @@ from unittest import mock
 
 from disk_model import ROOT, Op
 
-from ftrain.checkpoint.storage import files
+from ftrain.checkpoint.file_io import files
 from ftrain.comms.errors import FtrainError
 
 _TAKES_SPACE = frozenset({"open", "fallocate", "pwrite", "mkdir", "link"})

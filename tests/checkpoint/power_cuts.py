@@ -21,8 +21,8 @@ from power_writer import KEEP, OPERATIONS, RANKS, RUN, cut_power, image_of
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.formats.segment_reader import Scratch
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.protocol.messages import VersionId
 
 HERE = Path(__file__).parent

@@ -24,12 +24,12 @@ from typing import Any
 
 from image_samples import make_identity, make_image, make_plan
 
-import ftrain.checkpoint.storage.directory
+import ftrain.checkpoint.file_io.directory
 import ftrain.checkpoint.storage.durable
-from ftrain.checkpoint.storage import files
+from ftrain.checkpoint.file_io import files
+from ftrain.checkpoint.file_io.files import NewFile
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import NewFile
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import VersionId
 
@@ -143,7 +143,7 @@ class Writer:
 
 def main(directory: str, seed: str, cut_at: str, how: str = "") -> None:
     if how == "no folder sync":
-        for module in (ftrain.checkpoint.storage.directory, ftrain.checkpoint.storage.durable):
+        for module in (ftrain.checkpoint.file_io.directory, ftrain.checkpoint.storage.durable):
             module.sync_folder = lambda folder: None
     elif how == "no file sync":
         NewFile.sync = lambda file: None  # type: ignore[method-assign]

@@ -12,13 +12,13 @@ from durable_samples import save
 from image_samples import make_identity, make_image
 
 from ftrain.checkpoint.protocol.marks import Mark, Marks
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage import claim as claim_module
 from ftrain.checkpoint.storage import durable, ownership, sweep
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.ownership import MISSING_S, Ownership
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 

@@ -28,18 +28,18 @@ from crash_histories import (
 from image_samples import TOPOLOGY
 from power_writer import RANKS, RUN, image_of
 
-import ftrain.checkpoint.storage.directory as directory_module
+import ftrain.checkpoint.file_io.directory as directory_module
 import ftrain.checkpoint.storage.durable as durable_module
 import ftrain.checkpoint.storage.listing as listing_module
 import ftrain.checkpoint.storage.sweep as sweep_module
+from ftrain.checkpoint.file_io.directory import explained, fresh_name, make_folders
+from ftrain.checkpoint.file_io.files import NewFile, sync_folder
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
 from ftrain.checkpoint.formats.segment_writer import plan_file
 from ftrain.checkpoint.protocol.lineage import Fence
-from ftrain.checkpoint.storage.directory import explained, fresh_name, make_folders
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore, Survey
-from ftrain.checkpoint.storage.files import NewFile, sync_folder
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import VersionId
 

@@ -16,8 +16,8 @@ from image_samples import make_identity, make_image
 
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.manifest import DurableVersion, decode_fence
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import VersionId

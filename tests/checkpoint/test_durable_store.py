@@ -20,8 +20,8 @@ from locations import TESTS
 
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.formats.manifest import FileRecord, decode_fence
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import VersionId
 

@@ -15,12 +15,13 @@ from durable_samples import data_of, save
 from image_samples import make_identity, make_image
 
 import ftrain
+from ftrain.checkpoint.file_io import files, full_disk
 from ftrain.checkpoint.protocol.marks import Mark, Marks
-from ftrain.checkpoint.storage import expendable, files, full_disk
+from ftrain.checkpoint.protocol.retention import Retention
+from ftrain.checkpoint.storage import expendable
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.expendable import RoomMaker, marked_expendable
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.environment import TypedCommand
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId

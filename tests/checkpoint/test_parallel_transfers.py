@@ -13,6 +13,7 @@ from image_samples import make_identity
 from s3_server import Traffic, endpoint_of, gateway
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats import chunk_encoder
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
@@ -23,7 +24,6 @@ from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.upload import stream_object
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import ObjectStoreError, StoreUnreachableError
 from ftrain.comms.protocol.messages import Share
 

@@ -14,13 +14,13 @@ from remote_samples import save
 from sending import send
 
 from ftrain.checkpoint.protocol.marks import Mark, Marks
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.messages import StoreHeld, StoreHold
 from ftrain.checkpoint.remote.protocol.ownership import Holder, OwnerState
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import DivergedError, ObjectStoreError, PrefixLostError, PrefixOwnedError
 from ftrain.comms.protocol.messages import LostStage, VersionId
 from ftrain.configs.schema import FtrainConfig, LaunchConfig

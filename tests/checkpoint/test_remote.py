@@ -15,16 +15,16 @@ from remote_samples import names_in, save, segments_of
 from s3_server import S3Server
 from sending import send
 
+from ftrain.checkpoint.file_io.files import NewFile
 from ftrain.checkpoint.formats.manifest import FileRecord, read_manifest
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import NewFile
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import (
     CorruptionError,
     StateError,

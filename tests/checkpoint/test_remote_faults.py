@@ -18,6 +18,7 @@ from remote_samples import names_in, save, segments_of
 from s3_server import KEY, SECRET, S3Server, free_port, gateway
 from sending import send
 
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.remote.backends.bucket import Bucket
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.filesystems import place_name
@@ -26,7 +27,6 @@ from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.remote.trouble import translate_error
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import (
     ConfigError,
     FtrainError,

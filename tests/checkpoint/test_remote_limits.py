@@ -13,13 +13,13 @@ from remote_samples import names_in, save, segments_of
 from s3_server import S3Server, gateway
 
 from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.backends.multipart import PART_BYTES
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import ObjectStoreError
 
 PIECE_BYTES = 100_001

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.comms.errors import UsageError
 
 

@@ -10,12 +10,12 @@ import pytest
 from image_samples import make_identity
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.segment import PAGE_BYTES
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import SegmentStream
 from ftrain.checkpoint.scatter import Home, bring_home, interleaved
-from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import Share
 

@@ -16,6 +16,8 @@ import pytest
 from image_samples import SMALL, make_identity, make_image, make_plan
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.codecs import PlaneCodec
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.image import ImageReader
@@ -28,8 +30,6 @@ from ftrain.checkpoint.formats.segment_writer import (
     plan_file,
     write_file,
 )
-from ftrain.checkpoint.storage.files import LocalFile, NewFile
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import Share
 

@@ -11,12 +11,12 @@ import pytest
 from missing_calls import PLAIN_MOUNT, thread_without
 from remote_samples import names_in, save
 
-from ftrain.checkpoint.storage import read_errors
-from ftrain.checkpoint.storage.directory import put_once
+from ftrain.checkpoint.file_io import read_errors
+from ftrain.checkpoint.file_io.directory import put_once
+from ftrain.checkpoint.file_io.files import NewFile
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import NewFile
 from ftrain.checkpoint.storage.lock import hold, is_locked
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, RunDirectoryError
 from ftrain.comms.store.files import FileStore
 from ftrain.launch.common.run_files.run_directory import check_versions_directory

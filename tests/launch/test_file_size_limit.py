@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from ftrain.checkpoint.storage.directory import explained
-from ftrain.checkpoint.storage.files import NewFile
+from ftrain.checkpoint.file_io.directory import explained
+from ftrain.checkpoint.file_io.files import NewFile
 from ftrain.comms.errors import MemoryShortError, RunDirectoryError, UsageError
 from ftrain.comms.monitoring.telemetry import FILE_BYTES
 from ftrain.configs.schema import LaunchConfig

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from fake_job import FakeJob, wait_for
 
-from ftrain.checkpoint.storage.files import LocalFile, NewFile
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile
 from ftrain.comms.errors import ConfigError, FtrainError
 from ftrain.comms.files import disk_faults
 from ftrain.configs.schema import FaultConfig

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from ftrain.checkpoint.protocol.marks import Mark
-from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS, ReplicaDigest
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.messages import Skip
 from ftrain.configs.parser.resolve import resolve

@@ -18,13 +18,13 @@ from sim_bucket import Bucket, Crash, FaultyPlace, PlainPlace, Scheduler
 from ftrain.checkpoint.formats.manifest import FenceFile, FileRecord, Manifest
 from ftrain.checkpoint.protocol.lineage import next_fence
 from ftrain.checkpoint.protocol.marks import Mark, Marks
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.common_history import remember, send_fences, take_prefix
 from ftrain.checkpoint.remote.fetch import fetch_fences
 from ftrain.checkpoint.remote.protocol.messages import StoreHold
 from ftrain.checkpoint.remote.protocol.ownership import LEASE_S, Holder, OwnerState
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import (
     CorruptionError,
     DivergedError,

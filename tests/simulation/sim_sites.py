@@ -16,7 +16,7 @@ from shrinking import fewest
 
 from ftrain.checkpoint.protocol.lineage import newest, next_fence
 from ftrain.checkpoint.protocol.marks import Marks
-from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.versions import survey_of
 from ftrain.comms.fleet.protocol import peer
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator, Phase

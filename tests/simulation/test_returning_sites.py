@@ -8,7 +8,7 @@ import pytest
 from sim_sites import FAULTS, Case, World, draw, failure, shrink
 from test_diloco_pace import mutate
 
-from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.history import Position
 from ftrain.comms.fleet.protocol.known_steps import KnownSteps

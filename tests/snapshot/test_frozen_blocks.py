@@ -10,11 +10,11 @@ from manager_process import RUN_ID, TOPOLOGY, Manager
 
 from ftrain.checkpoint.capture import change_detector
 from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.file_io.files import LocalFile
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
-from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Share, VersionId

@@ -22,9 +22,9 @@ from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Notice, RoundId, Share, VersionId
-from ftrain.snapshot.chunks import ChunkServer, node_row
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.memory import Region
+from ftrain.snapshot.parity.chunks import ChunkServer, node_row
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import BLOCK_BYTES
 from ftrain.snapshot.parity.reuse import ReusableBlocks

@@ -15,10 +15,10 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.errors import CorruptionError, PeerLostError
 from ftrain.comms.protocol.messages import Rebuild
 from ftrain.comms.transport.channel import Identity
-from ftrain.snapshot import chunks
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.network import Connections
+from ftrain.snapshot.parity import chunks
 from ftrain.snapshot.parity.damage import find_damage
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import ParityReader, ParityWriter

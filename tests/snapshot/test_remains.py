@@ -13,8 +13,8 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.errors import StateError
 from ftrain.comms.protocol.messages import Rebuild
-from ftrain.snapshot.chunks import node_row, own_images, sound_answer, sound_chunks
 from ftrain.snapshot.erasure.engines import engine
+from ftrain.snapshot.parity.chunks import node_row, own_images, sound_answer, sound_chunks
 from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityReader, ParityRecord
 from ftrain.snapshot.parity.stripes import Chunk, RowChunk, Summer
 from ftrain.snapshot.parity.survivors import HopelessError, Remains

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from manager_process import Manager, Rank, state, until
 
+from ftrain.checkpoint.file_io.files import LocalFile
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
-from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.comms.errors import MemoryShortError, PeerLostError, StateError
 from ftrain.comms.files.disk_faults import FULL, disk_fault
 from ftrain.comms.protocol.messages import VersionId

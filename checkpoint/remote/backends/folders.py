@@ -15,6 +15,8 @@ from typing import Any, TypeVar
 from pyarrow import ArrowException
 from pyarrow.fs import FileSelector, FileType
 
+from ftrain.checkpoint.file_io.directory import make_folders
+from ftrain.checkpoint.file_io.files import sync_folder
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.remote.backends.interface import (
     HIDDEN_SUFFIX,
@@ -27,8 +29,6 @@ from ftrain.checkpoint.remote.backends.interface import (
 from ftrain.checkpoint.remote.backends.timeouts import within
 from ftrain.checkpoint.remote.filesystems import open_filesystem, place_name
 from ftrain.checkpoint.remote.protocol.limits import Limits
-from ftrain.checkpoint.storage.directory import make_folders
-from ftrain.checkpoint.storage.files import sync_folder
 
 _T = TypeVar("_T")
 _NO_LOCKS = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP})

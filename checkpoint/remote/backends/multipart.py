@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.remote.backends.interface import Write
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.files.background import in_background
 
 PART_BYTES = 8 << 20

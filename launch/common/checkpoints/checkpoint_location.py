@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ftrain.checkpoint.storage.directory import numbered
+from ftrain.checkpoint.file_io.directory import numbered
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import VersionStore
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError

@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import CLAIM_SUFFIX
 from ftrain.checkpoint.remote.filesystems import place_name
-from ftrain.checkpoint.storage.directory import CLAIM_SUFFIX
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.configs.schema import FtrainConfig

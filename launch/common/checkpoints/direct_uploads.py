@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.checkpoint.storage.directory import explained, make_folders, replace_file
+from ftrain.checkpoint.file_io.directory import explained, make_folders, replace_file
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import CheckpointConfig

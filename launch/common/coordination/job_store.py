@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.comms.environment import etcd_password_from_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import JobSpec

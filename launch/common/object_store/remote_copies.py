@@ -21,7 +21,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ftrain.checkpoint.file_io.read_errors import exists
 from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.remote.client import StoreClient, Watch
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.protocol.limits import Limits
@@ -44,8 +46,6 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreVersions,
 )
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.read_errors import exists
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError, StateError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.monitoring.events import EventLog

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.checkpoint.file_io.directory import fresh_name
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
-from ftrain.checkpoint.storage.directory import fresh_name
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.wire import BAD_INPUT

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.checkpoint.file_io.directory import explained
 from ftrain.checkpoint.remote.client import StoreClient
 from ftrain.checkpoint.remote.protocol.messages import (
     StoreAskRecords,
@@ -21,7 +22,6 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreRecords,
 )
 from ftrain.checkpoint.remote.records import RECORDS_NAME
-from ftrain.checkpoint.storage.directory import explained
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop

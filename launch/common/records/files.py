@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ftrain.checkpoint.storage.directory import make_folders
-from ftrain.checkpoint.storage.files import open_plain
+from ftrain.checkpoint.file_io.directory import make_folders
+from ftrain.checkpoint.file_io.files import open_plain
 from ftrain.comms.files.handoff import Handoff
 from ftrain.launch.common.records.catalog import (
     CHECKPOINTS,

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.checkpoint.storage.directory import try_operations
-from ftrain.checkpoint.storage.files import sync_folder
+from ftrain.checkpoint.file_io.directory import try_operations
+from ftrain.checkpoint.file_io.files import sync_folder
 from ftrain.checkpoint.storage.lock import hold, hold_versions, is_locked
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.files.run_files import SHOWN_FOLDER, make_run_directory

@@ -19,9 +19,9 @@ from pathlib import Path
 import msgspec
 
 import ftrain
+from ftrain.checkpoint.file_io.directory import explained
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.storage.claim import Claim
-from ftrain.checkpoint.storage.directory import explained
 from ftrain.comms import wire
 from ftrain.comms.errors import UsageError
 from ftrain.comms.files.background import off_loop

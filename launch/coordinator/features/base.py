@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Protocol, Self, TypeVar, cast
 
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, Notice, RestorePlan

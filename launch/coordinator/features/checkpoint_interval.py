@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Self
 
 from ftrain.checkpoint.interval import Interval, Reason, best_interval_s, follows_writes, lost_share
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.run_files.events import (

@@ -9,8 +9,8 @@ from functools import partial
 
 from ftrain.checkpoint.destination import open_store
 from ftrain.checkpoint.protocol.bucket_access import BucketAccess
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice

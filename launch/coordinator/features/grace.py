@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+from ftrain.checkpoint.file_io.files import NewFile, page_buffer
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import NewFile, page_buffer
 from ftrain.comms.files.background import off_loop
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.run_files.events import Event, MemoryEvent, WrittenEvent

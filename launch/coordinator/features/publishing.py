@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 from ftrain.checkpoint.interval import stored_interval
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, IncompleteError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import LostStage, RestorePlan, VersionId

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import Self
 
 from ftrain.checkpoint.protocol.marks import Mark
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice

@@ -7,10 +7,10 @@ from contextlib import aclosing
 
 import msgspec
 
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.remote.protocol.ownership import OwnerState
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice, StopRequest
 from ftrain.launch.common.object_store.prefix_lease import PrefixLease, job_holder, job_token

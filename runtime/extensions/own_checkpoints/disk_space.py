@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.storage import full_disk
+from ftrain.checkpoint.file_io import full_disk
 from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.expendable import RoomMaker
 from ftrain.checkpoint.storage.unfinished_saves import replaced_by

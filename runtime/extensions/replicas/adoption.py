@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ftrain.checkpoint.destination import rank_store
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.history import (

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, ResizeError
 from ftrain.comms.protocol.messages import Skip
 from ftrain.recovery.protocol import resize_effect as rules

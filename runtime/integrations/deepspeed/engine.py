@@ -28,9 +28,9 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ftrain.checkpoint.file_io.directory import make_folders
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import ImageIdentity
-from ftrain.checkpoint.storage.directory import make_folders
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError, UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.protocol.messages import VersionId

@@ -23,11 +23,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from ftrain.checkpoint.file_io.directory import replace_file
+from ftrain.checkpoint.file_io.files import LocalFile, sync_folder
 from ftrain.checkpoint.formats.manifest import FORMAT, decode_record, encode_record
 from ftrain.checkpoint.formats.segment import MAGIC
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
-from ftrain.checkpoint.storage.directory import replace_file
-from ftrain.checkpoint.storage.files import LocalFile, sync_folder
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError
 
 MANIFEST = "ftrain.json"

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ftrain.checkpoint.file_io.directory import free_bytes
+from ftrain.checkpoint.file_io.files import NewFile
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.segment_writer import plan_file, write_file
-from ftrain.checkpoint.storage.directory import free_bytes
-from ftrain.checkpoint.storage.files import NewFile
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import FtrainError, PeerLostError
 from ftrain.comms.host.process import run_in_background

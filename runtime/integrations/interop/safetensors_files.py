@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.storage.files import NewFile, sync_folder
+from ftrain.checkpoint.file_io.files import NewFile, sync_folder
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
 from ftrain.runtime.integrations.interop.outline import Item, each

@@ -8,8 +8,8 @@ from math import prod
 
 import torch
 
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.formats.dtypes import item_bytes
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.checkpoint.tensors import tensor_in
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ftrain.checkpoint.storage.files import sync_folder
+from ftrain.checkpoint.file_io.files import sync_folder
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 
 Progress = Callable[[int], None]  # told how many bytes more are done

@@ -12,9 +12,9 @@ import torch
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.catalogue import SavedTensor, catalogue
+from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
-from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.checkpoint.storage.versions import Files, all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_in
 from ftrain.comms.errors import CorruptionError

@@ -26,18 +26,18 @@ from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.capture.slots import FinishRequest
 from ftrain.checkpoint.destination import rank_writer
 from ftrain.checkpoint.device import gpus_of, pin_or_warn
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.interval import Interval, store_interval, stored_interval
 from ftrain.checkpoint.pinning import PinnedPieces
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.claim import Claim, claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.lock import hold_versions
 from ftrain.checkpoint.storage.ownership import MISSING_S, Ownership
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext, RankEnvironment

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from ftrain.checkpoint.file_io.files import Seen, unseen
 from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
-from ftrain.checkpoint.storage.files import Seen, unseen
 from ftrain.comms.errors import CorruptionError, FtrainError
 from ftrain.runtime.step.restore.restorer import Found
 
@@ -95,7 +95,7 @@ class _Copy:
         self.nbytes = file.nbytes
 
     def read_into(self, offset: int, parts: Sequence[memoryview], seen: Seen = unseen) -> None:
-        """See :class:`~ftrain.checkpoint.storage.files.ReadableFile`."""
+        """See :class:`~ftrain.checkpoint.file_io.files.ReadableFile`."""
         if self._images.lost is not None:  # each chunk would wait for it as long
             raise self._images.lost
         try:

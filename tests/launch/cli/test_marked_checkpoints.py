@@ -13,9 +13,9 @@ from small_versions import save
 
 from ftrain.checkpoint.protocol.lineage import next_fence
 from ftrain.checkpoint.protocol.marks import Marks, unsound_after
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lock import held_versions
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig

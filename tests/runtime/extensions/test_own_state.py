@@ -12,9 +12,9 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 import ftrain
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.storage import directory
+from ftrain.checkpoint.file_io import directory
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.runtime.extensions.experiment import weights
 from ftrain.runtime.extensions.experiment.changes import changes_of

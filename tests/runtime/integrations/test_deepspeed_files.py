@@ -17,13 +17,13 @@ import pytest
 import torch
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.formats.segment_writer import plan_file, write_file, write_parts
-from ftrain.checkpoint.storage.files import LocalFile, NewFile
-from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import (
     CorruptionError,
     RestoreError,

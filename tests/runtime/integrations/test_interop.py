@@ -17,11 +17,11 @@ from forked_script import imported, python
 from safetensors.torch import load_file
 from test_placing import image_of, layout, whole_tensors
 
+from ftrain.checkpoint.file_io.files import LocalFile
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.checkpoint.formats.manifest import DurableVersion, open_files, read_manifest
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
 from ftrain.comms.protocol.messages import VersionId

@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from ftrain.checkpoint.boxes import Box, Placement
+from ftrain.checkpoint.file_io.files import LocalFile, NewFile
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.formats.segment_writer import SegmentStream
-from ftrain.checkpoint.storage.files import LocalFile, NewFile
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreCheckError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId

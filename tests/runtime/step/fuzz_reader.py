@@ -23,15 +23,15 @@ import zstandard  # noqa: F401  (imported now: later only the directory may be o
 from fuzz_mutations import MUTATIONS
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.manifest import DurableVersion, open_files
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.formats.segment_writer import copy_segment
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.files import LocalFile
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, FtrainError
 from ftrain.comms.protocol.messages import VersionId

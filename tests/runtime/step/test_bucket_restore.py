@@ -10,7 +10,10 @@ from small_versions import save
 from test_file_restore import STATE_BYTES, VERSION, held, image, restored, stored_bytes, write
 
 from ftrain.checkpoint.capture.live_parts import live_parts
+from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.image import ImageReader, small_image
+from ftrain.checkpoint.formats.striping import Writers
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.bucket import BucketStore
 from ftrain.checkpoint.remote.common_history import EXCHANGED_NAME
 from ftrain.checkpoint.remote.fetch import fetch
@@ -20,9 +23,6 @@ from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.retention import Retention
-from ftrain.checkpoint.storage.striping import Writers
 from ftrain.comms.errors import CorruptionError, IncompleteError, StateError, StoreUnreachableError
 from ftrain.runtime.base.failures import can_pass
 from ftrain.runtime.step.restore.from_files import FileRestoration

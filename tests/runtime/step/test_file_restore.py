@@ -16,13 +16,13 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter, small_image
 from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
 from ftrain.checkpoint.formats.segment import Footer
+from ftrain.checkpoint.formats.striping import Writers
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage import lazy_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
-from ftrain.checkpoint.storage.striping import Writers
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, IncompleteError, StateError
 from ftrain.comms.protocol.messages import VersionId

@@ -16,11 +16,11 @@ import torch
 from launching import wait_for
 
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.file_io.files import LocalFile, Seen, unseen
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.formats.segment_writer import SegmentStream
-from ftrain.checkpoint.storage.files import LocalFile, Seen, unseen
 from ftrain.checkpoint.tensors import StateTensor, plan_image, tensor_view
 from ftrain.comms.errors import CorruptionError, ObjectStoreError
 from ftrain.comms.protocol.messages import Share, VersionId

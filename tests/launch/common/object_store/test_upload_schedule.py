@@ -12,10 +12,10 @@ import pytest
 import torch
 from small_versions import save
 
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.remote.client import StoreClient
 from ftrain.checkpoint.remote.protocol.messages import StoreUpload
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig

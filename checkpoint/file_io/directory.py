@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ftrain.checkpoint.storage.files import NewFile, sync_folder
-from ftrain.checkpoint.storage.read_errors import retrying
+from ftrain.checkpoint.file_io.files import NewFile, sync_folder
+from ftrain.checkpoint.file_io.read_errors import retrying
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.host.file_size_limit import advice_for
 
