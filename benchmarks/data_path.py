@@ -60,14 +60,9 @@ from ftrain.runtime.step.restore.peers import Donors
 from ftrain.runtime.step.restore.restorer import Found, Restoration, Source, file_readers
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.lanes import Cores, Lanes
+from ftrain.snapshot.node_row import ImageRow, NodeRow
 from ftrain.snapshot.parity.damage import find_damage
-from ftrain.snapshot.parity.layout import (
-    ImageRow,
-    NodeRow,
-    ParityReader,
-    ParityRecord,
-    ParityWriter,
-)
+from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter
 from ftrain.snapshot.protocol.messages import (
     AskInventory,
     Flush,

@@ -13,6 +13,7 @@ From live tensors to storage:
 - ``remote/``: copies of checkpoints in an object store.
 - ``protocol/``: rules without I/O, for committing snapshots and for which checkpoints count.
 - ``destination.py``: opens the store that a job writes to, the directory or the bucket.
+- ``page_size.py``: the alignment that the formats and direct I/O share.
 - ``interval.py``: chooses the checkpoint interval, and stretches the default by the write time.
 
 Tensors:

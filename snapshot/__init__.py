@@ -36,6 +36,7 @@ Between nodes:
 - ``counts.py``: passes the neighbours' collective counts to the agent, for hang detection.
 - ``network.py``: keeps connections for bulk data open, over several interfaces.
 - ``source.py``: one connection on which a thread asks another manager for data.
+- ``node_row.py``: the sizes and digests of a node's snapshots, as other nodes learn them.
 - ``fetch.py``: sends and receives whole snapshots, or only their headers and indexes.
 - ``fetcher.py``, ``digest_index.py``: fetch chunks by their digests, and find them on the donor.
 - ``lanes.py``: threads that each work on one range of the node's data.

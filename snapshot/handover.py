@@ -28,7 +28,7 @@ from ftrain.snapshot.flush import (
     report_progress,
 )
 from ftrain.snapshot.network import Connections, Network
-from ftrain.snapshot.parity.layout import ImageRow
+from ftrain.snapshot.node_row import ImageRow
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import (
     Flush,

@@ -18,7 +18,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.messages import RoundId, VersionId
 from ftrain.comms.transport.channel import Identity, connect_blocking
 from ftrain.comms.transport.channel_blocking import BlockingChannel
-from ftrain.snapshot.parity.layout import ImageRow, NodeRow
+from ftrain.snapshot.node_row import ImageRow, NodeRow
 from ftrain.snapshot.protocol.messages import (
     BundleAnswer,
     BundleRequest,

@@ -21,7 +21,7 @@ from typing import Protocol, Self
 
 from ftrain.checkpoint.file_io.read_errors import retrying
 from ftrain.checkpoint.file_io.read_errors import unreadable as unreadable
-from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.checkpoint.page_size import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.files.disk_faults import before_read, before_write
 

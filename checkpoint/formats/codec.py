@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum
 from math import prod
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 from msgspec.msgpack import Ext
@@ -35,8 +35,6 @@ from ftrain.comms.errors import CorruptionError, StateError
 if TYPE_CHECKING:
     import numpy as np
     import torch
-
-    from ftrain.checkpoint.capture.late_tree import LateTree
 
 DEPTH_MAX = 64
 _MAGIC = b"FTTREE1\0"
@@ -96,7 +94,20 @@ _SPARSE_PARTS = {
     "sparse_bsc": _COLUMNS,
 }
 _Check = Callable[[Any], str] | None
-_late: ContextVar[LateTree | None] = ContextVar("late", default=None)  # takes the GPU tensors
+_late: ContextVar[LateValues | None] = ContextVar("late", default=None)  # takes the GPU tensors
+
+
+class LateValues(Protocol):
+    """Takes the values of a tree that can't be read without waiting for a GPU.
+
+    ``LateTree`` in ``checkpoint/capture/late_tree.py`` implements it.
+    """
+
+    def fetch(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Enqueues a copy of a GPU tensor to the host, and returns the copy before it is filled."""
+
+    def defer(self, value: Deferred) -> object:
+        """Returns a placeholder for a value that is read when the tree is packed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +155,7 @@ def encode_tree(tree: object, name: str = "state") -> bytes:
     return encoded
 
 
-def structure_of(tree: object, name: str, late: LateTree | None = None) -> object:
+def structure_of(tree: object, name: str, late: LateValues | None = None) -> object:
     """A copy of ``tree`` that :func:`pack` takes; with ``late``, without waiting for a GPU."""
     token = _late.set(late)
     try:

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES, NO_DIGEST, digest_of
+from ftrain.checkpoint.page_size import PAGE_BYTES as PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import VersionId
 
-PAGE_BYTES = 4096
 RECORD_BYTES = 2048  # half a page each
 FORMAT = 2
 MAGIC = b"FTRIMAGE"

@@ -23,15 +23,11 @@ from ftrain.comms.transport.channel import Channel
 from ftrain.snapshot.digest_index import DigestIndex
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.network import Network
+from ftrain.snapshot.node_row import ImageRow, NodeRow
 from ftrain.snapshot.parity.bundle import Bundle
 from ftrain.snapshot.parity.damage import sound_answer
 from ftrain.snapshot.parity.frozen_digests import FrozenDigests
-from ftrain.snapshot.parity.layout import (
-    BLOCK_BYTES,
-    ImageRow,
-    NodeRow,
-    ParityRecord,
-)
+from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord
 from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.parity.stripes import BundleChunk
 from ftrain.snapshot.parity.sums import summed_blocks

@@ -8,13 +8,8 @@ from dataclasses import dataclass
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.snapshot.lanes import ONE_LANE, Lanes
-from ftrain.snapshot.parity.layout import (
-    BLOCK_BYTES,
-    ImageRow,
-    ParityReader,
-    ParityRecord,
-    encode_record,
-)
+from ftrain.snapshot.node_row import ImageRow
+from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityReader, ParityRecord, encode_record
 from ftrain.snapshot.protocol.messages import SoundAnswer, StripeRange
 from ftrain.snapshot.store import Image
 

@@ -17,6 +17,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES, digest_of
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
@@ -24,6 +25,7 @@ from ftrain.comms.protocol.frames import DATA_BYTES_MAX
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.snapshot.erasure.code import ErasureCode
+from ftrain.snapshot.node_row import Natural, NodeRow
 from ftrain.snapshot.protocol.placement import ParityGroup
 
 FORMAT: Final = 2
@@ -33,35 +35,12 @@ BLOCK_BYTES = DATA_BYTES_MAX  # encoded, hashed and repaired at once
 RECORD_BYTES_MAX = 64 * 1024 * 1024
 _PREFIX = struct.Struct("<8sQ16s")
 
-_Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-_Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
-
-
-class ImageRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One rank's image that is protected."""
-
-    rank: _Natural
-    nbytes: _Natural
-    digest: _Digest  # of its header, and through it of everything in it
-
-
-class NodeRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """All images of one node, in rising order of ranks."""
-
-    node: _Natural
-    images: tuple[ImageRow, ...]
-
-    @property
-    def nbytes(self) -> int:
-        """The total size of the images."""
-        return sum(image.nbytes for image in self.images)
-
 
 class ParityRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One chunk of parity: row ``row`` of stripe ``stripe``."""
 
-    stripe: _Natural
-    row: _Natural
+    stripe: Natural
+    row: Natural
     blocks: bytes  # a digest of 16 bytes for each block
 
 
@@ -71,11 +50,11 @@ class ParityRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     format: Literal[2] = FORMAT
     code: Literal["reed-solomon-gf256-0x11d"] = CODE
     run_id: str
-    epoch: _Natural  # of the group that protected it
-    round: _Natural
+    epoch: Natural  # of the group that protected it
+    round: Natural
     version: VersionId
-    holder: _Natural  # node
-    incarnation: _Natural
+    holder: Natural  # node
+    incarnation: Natural
     parity: Annotated[int, msgspec.Meta(ge=1, le=254)]
     chunk_bytes: Annotated[int, msgspec.Meta(ge=0, multiple_of=PAGE_BYTES, le=1 << 44)]
     nodes: tuple[NodeRow, ...]  # of the whole group, in its order
@@ -253,3 +232,6 @@ def _read_record(buffer: memoryview, where: str) -> ParityRecord:
     if digest_of(body) != digest:
         raise CorruptionError(f"{where} has a damaged record")
     return decode_record(body, where)
+
+
+__getattr__ = moved_names(__name__)

@@ -31,13 +31,10 @@ from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.network import Connections, Network
+from ftrain.snapshot.node_row import NodeRow
 from ftrain.snapshot.parity.chunks import node_row, own_images
 from ftrain.snapshot.parity.encoder import encode
-from ftrain.snapshot.parity.layout import (
-    NodeRow,
-    ParityRecord,
-    ParityWriter,
-)
+from ftrain.snapshot.parity.layout import ParityRecord, ParityWriter
 from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.parity.stripes import Summer
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS

@@ -20,8 +20,8 @@ from ftrain.comms.protocol.messages import Rebuild, VersionId
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.memory import map_lazily, populate
 from ftrain.snapshot.network import Connections
+from ftrain.snapshot.node_row import ImageRow
 from ftrain.snapshot.parity.damage import DAMAGE_MAX
-from ftrain.snapshot.parity.layout import ImageRow
 from ftrain.snapshot.parity.stripes import lost_parts
 from ftrain.snapshot.parity.sums import damaged_inputs, fetch_sum
 from ftrain.snapshot.parity.survivors import HopelessError, Remains

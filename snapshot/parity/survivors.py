@@ -10,8 +10,9 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Rebuild, RoundId, VersionId
+from ftrain.snapshot.node_row import ImageRow
 from ftrain.snapshot.parity.bundle import Bundle
-from ftrain.snapshot.parity.layout import ImageRow, ParityRecord, decode_record
+from ftrain.snapshot.parity.layout import ParityRecord, decode_record
 from ftrain.snapshot.parity.stripes import Chunk, Part, Summer, rebuild
 from ftrain.snapshot.protocol.messages import SoundAnswer
 from ftrain.snapshot.protocol.placement import ParityGroup

@@ -623,7 +623,9 @@ def test_imports_in_the_runtime_go_one_way() -> None:
     assert "ftrain.runtime.step.monitor" in import_cycle([*runtime, planted])
 
 
-@pytest.mark.parametrize("package", ["launch", "recovery", "comms", "configs"])
+@pytest.mark.parametrize(
+    "package", ["launch", "recovery", "snapshot", "checkpoint", "comms", "configs"]
+)
 def test_imports_within_a_package_go_one_way(package) -> None:
     assert import_cycle([one for one in sources() if one.folder == package]) == []
 

@@ -30,8 +30,9 @@ from ftrain.comms.protocol.messages import Rebuild, RoundId, Share, VersionId
 from ftrain.comms.transport.channel import Channel, Identity, Server, serve
 from ftrain.snapshot.memory import map_fd
 from ftrain.snapshot.network import Connections, Network
+from ftrain.snapshot.node_row import ImageRow, NodeRow
 from ftrain.snapshot.parity.chunks import ChunkServer, Request
-from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityRecord
+from ftrain.snapshot.parity.layout import ParityRecord
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.parity.stripes import Summer

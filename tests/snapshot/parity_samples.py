@@ -13,14 +13,9 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.snapshot.erasure.engines import engine
+from ftrain.snapshot.node_row import ImageRow, NodeRow
 from ftrain.snapshot.parity.bundle import Bundle
-from ftrain.snapshot.parity.layout import (
-    ImageRow,
-    NodeRow,
-    ParityReader,
-    ParityRecord,
-    ParityWriter,
-)
+from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter
 from ftrain.snapshot.parity.stripes import (
     BundleChunk,
     Chunk,
