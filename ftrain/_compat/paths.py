@@ -5,14 +5,16 @@ _NEW_PARENTS = {
     ("checkpoint", "checkpoint.capture"): (
         "change_detector copying frozen_tensors live_parts slots write_tracker"
     ),
+    ("checkpoint", "checkpoint.file_io"): "directory files read_errors",
     ("checkpoint", "checkpoint.formats"): (
         "codec codecs digest dtypes file_index frozen_block header image image_plan manifest "
-        "segment segment_reader segment_writer summary value_types"
+        "segment segment_reader segment_writer striping summary value_types"
     ),
-    ("checkpoint", "checkpoint.storage"): (
-        "directory files lazy_files listing lock publisher read_errors retention striping sweep "
-        "versions"
-    ),
+    ("checkpoint", "checkpoint.protocol"): "retention",
+    ("checkpoint", "checkpoint.storage"): "lazy_files listing lock publisher sweep versions",
+    ("checkpoint.storage", "checkpoint.file_io"): "directory files rate_limit read_errors",
+    ("checkpoint.storage", "checkpoint.formats"): "striping",
+    ("checkpoint.storage", "checkpoint.protocol"): "retention",
     ("comms", "comms.files"): ("atomic_file background disk_faults handoff paths"),
     ("comms", "comms.host"): (
         "file_size_limit host_memory kernel_files numa process process_handle source_files syscalls"
@@ -27,8 +29,30 @@ _NEW_PARENTS = {
     ): "directives effects node roster transitions",
     ("launch", "launch.agent"): "output reaper",
     ("launch", "launch.cli"): "doctor inject prune reproducibility transfer",
-    ("launch", "launch.common"): (
-        "console fleet_job fleet_store joining remote_copies run_directory script"
+    ("launch", "launch.common.coordination"): "fleet_job fleet_store",
+    ("launch", "launch.common.object_store"): "remote_copies",
+    ("launch", "launch.common.output"): "console",
+    ("launch", "launch.common.run_files"): "run_directory",
+    ("launch", "launch.common.validation"): "joining script",
+    ("launch.common", "launch.common.checkpoints"): (
+        "checkpoint_location own_checkpoints restorable"
+    ),
+    ("launch.common", "launch.common.cluster"): "devices hardware slurm",
+    ("launch.common", "launch.common.coordination"): (
+        "fleet_job fleet_store job_store leader_address"
+    ),
+    ("launch.common", "launch.common.object_store"): "remote_copies shared_transfer upload_orders",
+    ("launch.common", "launch.common.output"): (
+        "console formatting host_names notifications terminal"
+    ),
+    ("launch.common", "launch.common.processes"): (
+        "children command_channel heartbeat shared_segments"
+    ),
+    ("launch.common", "launch.common.run_files"): (
+        "earlier_run events run_directory status_file telemetry_log waits"
+    ),
+    ("launch.common", "launch.common.validation"): (
+        "arguments health_command joining launchers parity_groups script size_limits"
     ),
     ("launch", "launch.coordinator.features"): "progress",
     ("launch.coordinator", "launch.coordinator.features"): (
@@ -82,7 +106,7 @@ _NEW_PARENTS = {
     ),
     ("runtime.state", "runtime.step.observers"): "replica_comparison resizing",
     ("runtime.state.values", "runtime.script"): "objects",
-    ("snapshot", "snapshot.parity"): "bundle protector rebuilder scrubber stripes",
+    ("snapshot", "snapshot.parity"): "bundle chunks protector rebuilder scrubber stripes",
 }
 
 # Released prefix of an import path -> its replacement.  The longest match applies,
@@ -135,7 +159,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.frozen": ("checkpoint.capture.chunk_copier",),
     "checkpoint.gpu_streams": ("checkpoint.capture.gpu_streams", "checkpoint.device"),
     "checkpoint.late_tree": ("checkpoint.capture.late_tree",),
-    "checkpoint.pace": ("checkpoint.storage.rate_limit",),
+    "checkpoint.pace": ("checkpoint.file_io.rate_limit",),
     "checkpoint.pinned": ("checkpoint.device",),
     "checkpoint.remote.filesystems": ("_compat.arrow_s3",),
     "checkpoint.remote.trouble": ("checkpoint.remote.trouble", "_compat.arrow_s3"),
@@ -167,7 +191,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.advice": ("launch.coordinator.features.checkpoint_interval",),
     "launch.agent": ("launch.agent.node_agent",),
     "launch.checkpoints": ("launch.cli.checkpoints",),
-    "launch.children": ("launch.common.children",),
+    "launch.children": ("launch.common.processes.children",),
     "launch.contract": ("launch.agent.rank_environment",),
     "launch.coordinator": ("launch.coordinator.job_coordinator",),
     "launch.coordinator.nodes": ("launch.coordinator.features.node_changes",),
@@ -184,9 +208,9 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.news": ("launch.coordinator.notifier",),
     "launch.own_process": ("launch.supervisor.subreaper",),
     "launch.patience": ("launch.agent.timeouts",),
-    "launch.place": ("launch.common.checkpoint_location",),
-    "launch.protection": ("launch.common.parity_groups",),
-    "launch.pulse": ("launch.common.heartbeat",),
+    "launch.place": ("launch.common.checkpoints.checkpoint_location",),
+    "launch.protection": ("launch.common.validation.parity_groups",),
+    "launch.pulse": ("launch.common.processes.heartbeat",),
     "launch.rank_main": ("launch.worker.rank_main", "launch.worker.program"),
     "launch.rank_watch": ("launch.agent.rank_monitor",),
     "launch.ranks": ("launch.agent.ranks",),
@@ -202,7 +226,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "launch.vanished": ("launch.coordinator.checkpoints",),
     "launch.versions": ("launch.cli.inspection",),
     "launch.waits": ("launch.agent.timeouts",),
-    "launch.words": ("launch.common.formatting",),
+    "launch.words": ("launch.common.output.formatting",),
     "launch.worker.rank_main": ("launch.worker.rank_main", "launch.worker.program"),
     "launch.worker.script_imports": ("launch.worker.script_imports", "_compat.scanning"),
     "launch.worker_link": ("launch.agent.fork_server_client",),
@@ -260,10 +284,11 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.step.lifecycle": ("runtime.step.generation", "runtime.step.optimizer_hooks"),
     "runtime.step.restore": ("runtime.step.restore.restorer",),
     "runtime.torch_interfaces": ("runtime.base.patching.catalog",),
-    "snapshot.chunks": ("snapshot.source", "snapshot.parity.damage"),
     "snapshot.counts": ("snapshot.counts",),
     "snapshot.lean": ("snapshot.memory_planner",),
-    "snapshot.parity": ("snapshot.parity.layout",),
+    "snapshot.parity": ("snapshot.parity.layout", "snapshot.node_row"),
+    "snapshot.parity.chunks": ("snapshot.source", "snapshot.parity.damage"),
+    "snapshot.parity.layout": ("snapshot.node_row",),
     "snapshot.parity_slots": ("snapshot.parity.slots",),
     "snapshot.remains": ("snapshot.parity.survivors",),
     "snapshot.survival": ("snapshot.parity.loss_probability",),

@@ -16,7 +16,7 @@ from importlib import metadata
 from pathlib import Path
 
 import ftrain
-from ftrain.checkpoint.storage.files import takes_direct_io
+from ftrain.checkpoint.file_io.files import takes_direct_io
 from ftrain.comms.errors import StateError, UsageError
 from ftrain.comms.host.host_memory import available_memory_bytes, may_have_hidden_limit
 from ftrain.comms.host.numa import memory_nodes
@@ -25,7 +25,7 @@ from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.configs.parser.installation import require_hydra
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
-from ftrain.launch.common.script import check_script
+from ftrain.launch.common.validation.script import check_script
 from ftrain.runtime.base.patching.catalog import TESTED
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.pages import ALLOW_MBIND, SpillCheck

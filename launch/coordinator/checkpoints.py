@@ -10,28 +10,28 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from ftrain.checkpoint.file_io.directory import names_in
+from ftrain.checkpoint.file_io.read_errors import exists
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.protocol.marks import MarkKind, Marks, unsound_after
-from ftrain.checkpoint.storage.directory import names_in
+from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.listing import SEGMENT_NAMES
 from ftrain.checkpoint.storage.publisher import Publisher
-from ftrain.checkpoint.storage.read_errors import exists
-from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import briefly
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import Skip, VersionId
-from ftrain.launch.common.direct_uploads import direct_retention
-from ftrain.launch.common.events import (
+from ftrain.launch.common.checkpoints.direct_uploads import direct_retention
+from ftrain.launch.common.checkpoints.restorable import restorable
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies
+from ftrain.launch.common.run_files.events import (
     PublishedEvent,
     WarningEvent,
     write_event,
 )
-from ftrain.launch.common.remote_copies import RemoteCopies
-from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.plan import DurableVersion

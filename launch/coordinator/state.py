@@ -27,16 +27,16 @@ from typing import Any
 
 import msgspec
 
-from ftrain.checkpoint.storage.directory import replace_file
+from ftrain.checkpoint.file_io.directory import replace_file
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.files.disk_faults import before_write
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.launch.common.events import EVENT_TYPES, parse_event
+from ftrain.launch.common.run_files.events import EVENT_TYPES, parse_event
 from ftrain.launch.coordinator.observations import OBSERVED_EVENTS, Observations
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.records import MembershipHard, StepDown

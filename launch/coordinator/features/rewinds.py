@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import Self
 
 from ftrain.checkpoint.protocol.marks import Mark
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.events import Event, SpikeData, SpikeEvent
+from ftrain.launch.common.run_files.events import Event, SpikeData, SpikeEvent
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.publishing import Publishing

@@ -13,13 +13,13 @@ from small_versions import save
 
 from ftrain.checkpoint.protocol.lineage import next_fence
 from ftrain.checkpoint.protocol.marks import Marks, unsound_after
+from ftrain.checkpoint.protocol.retention import Retention
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lock import held_versions
-from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.remote_copies import RemoteCopies, fetch_newest
+from ftrain.launch.common.object_store.remote_copies import RemoteCopies, fetch_newest
 from ftrain.runtime.dcp import FtrainReader, FtrainWriter
 
 
