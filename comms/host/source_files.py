@@ -1,4 +1,4 @@
-"""Tells the user's source files from those of installed libraries."""
+"""Tells the user's source files from those of installed libraries, and notices edits to them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from functools import cache
 from pathlib import Path
 
 import ftrain
+
+FileStamp = tuple[bytes, int, int]  # path, modification time, size
 
 _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _LIBRARY_ROOTS = (
@@ -64,3 +66,12 @@ def installed_in(folder: Path) -> frozenset[str]:
                 lines = (folder / name / "RECORD").read_text("utf-8", "replace").splitlines()
                 found.update(line.partition(",")[0] for line in lines)
     return frozenset(found | {path.partition("/")[0] for path in found})
+
+
+def stamp_file(path: str | bytes) -> FileStamp:
+    """A value that changes when the file is edited or removed."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return os.fsencode(path), 0, 0
+    return os.fsencode(path), status.st_mtime_ns, status.st_size

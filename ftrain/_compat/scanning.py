@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftrain.launch.worker.script_imports import ScriptImports, ScriptScanner
+from ftrain.runtime.script.imports import ScriptImports, ScriptScanner
 
 
 def scan_script(target: str, *, module: bool, directory: str) -> ScriptImports:

@@ -13,6 +13,7 @@ from typing import Any
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.files.background import BRIEF_S, FileQueue, off_loop
 from ftrain.comms.files.handoff import SPARE_POLL_S, launch_handoff
+from ftrain.comms.host.source_files import FileStamp, stamp_file
 from ftrain.comms.job import JobSpec
 from ftrain.comms.transport.addresses import gloo_environment
 from ftrain.comms.transport.local import close_all
@@ -22,7 +23,6 @@ from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.timeouts import ForkServerTimeout
 from ftrain.launch.worker.late_imports import read_late_imports
 from ftrain.launch.worker.messages import (
-    FileStamp,
     Forked,
     ForkFailed,
     ForkRequest,
@@ -36,7 +36,6 @@ from ftrain.launch.worker.messages import (
     ServerReady,
     StoreRequest,
     StoreServed,
-    stamp_file,
 )
 
 _ANSWER_LEASES = 4  # to fork takes milliseconds; of a large process, or on a slow disk, seconds

@@ -23,7 +23,6 @@ During a run:
 Testing recovery:
 
 - ``verify.py``: ``ftrain verify`` checks that a script resumes exactly.
-- ``reproducibility.py``: static checks for code that prevents an exact resume.
 - ``conformance.py``: the conformance test for adapters.
 - ``inject.py``: ``ftrain inject`` injects one fault into a running job or fleet.
 - ``explore.py``: the arguments and output of ``ftrain explore`` (``launch/exploration/``).

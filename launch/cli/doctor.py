@@ -24,9 +24,9 @@ from ftrain.comms.host.process import become_subreaper, oom_kills_all
 from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.configs.parser.installation import require_hydra
-from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.validation.script import check_script
 from ftrain.runtime.base.patching.catalog import TESTED
+from ftrain.runtime.script.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.pages import ALLOW_MBIND, SpillCheck
 

@@ -14,7 +14,6 @@ The fork server:
 
 Importing ahead of the script:
 
-- ``script_imports.py``: finds the imports at the top of a script, without running it.
 - ``preloader.py``: runs imports in the server.
 - ``import_checks.py``: checks that an import has the same result there as in each rank.
 - ``import_recorder.py``: records the imports that a process executes.

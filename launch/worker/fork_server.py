@@ -39,6 +39,7 @@ from ftrain.comms.host.process import (
     set_oom_score_adj,
 )
 from ftrain.comms.host.process_handle import ProcessHandle
+from ftrain.comms.host.source_files import FileStamp
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.transport.local import LocalSocket, from_descriptor
 from ftrain.launch.worker import rank_main
@@ -46,7 +47,6 @@ from ftrain.launch.worker.import_checks import thread_count
 from ftrain.launch.worker.messages import (
     FDS_PER_RANK,
     TELEMETRY_FD,
-    FileStamp,
     Forked,
     ForkFailed,
     ForkRequest,

@@ -18,8 +18,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from ftrain.comms.environment import changed_variables, environment_snapshot
-from ftrain.comms.host.source_files import is_own_file, is_source_tree_file
-from ftrain.launch.worker.messages import FileStamp, stamp_file
+from ftrain.comms.host.source_files import FileStamp, is_own_file, is_source_tree_file, stamp_file
 from ftrain.runtime.base.patching import imports
 from ftrain.runtime.base.patching.catalog import LATE_IMPORTS
 from ftrain.runtime.base.patching.patches import Patches

@@ -18,9 +18,10 @@ import msgspec
 from ftrain.comms.environment import launch_context, rank_environment
 from ftrain.comms.files.handoff import Handoff, launch_handoff
 from ftrain.comms.host.host_memory import host_memory
+from ftrain.comms.host.source_files import FileStamp, stamp_file
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
-from ftrain.launch.worker.messages import FileStamp, LateImports, stamp_file
+from ftrain.launch.worker.messages import LateImports
 from ftrain.runtime.base.patching.catalog import LATE_IMPORTS
 from ftrain.runtime.base.patching.switches import guarded, is_on
 

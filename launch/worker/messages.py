@@ -2,24 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass, field
 
+from ftrain._compat import moved_names
 from ftrain.comms import wire
+from ftrain.comms.host.source_files import FileStamp
 
 TELEMETRY_FD = 98  # where every rank finds its telemetry page; far above what a script opens itself
 FDS_PER_RANK = 3  # stdout, stderr, telemetry page
-
-FileStamp = tuple[bytes, int, int]  # path, modification time, size
-
-
-def stamp_file(path: str | bytes) -> FileStamp:
-    """A value that changes when the file is edited or removed."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return os.fsencode(path), 0, 0
-    return os.fsencode(path), status.st_mtime_ns, status.st_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,3 +154,6 @@ wire.register(
     StoreServed,
     ScriptEdited,
 )
+
+
+__getattr__ = moved_names(__name__)

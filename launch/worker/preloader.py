@@ -28,7 +28,7 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.host.process import describe_exit, die_with_parent, set_oom_score_adj
 from ftrain.comms.host.process_handle import ProcessHandle
-from ftrain.comms.host.source_files import is_source_tree_file
+from ftrain.comms.host.source_files import FileStamp, is_source_tree_file, stamp_file
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.transport.local import LocalSocket
 from ftrain.launch.worker.import_checks import (
@@ -44,8 +44,8 @@ from ftrain.launch.worker.import_recorder import (
     own_file_of,
 )
 from ftrain.launch.worker.late_imports import record_late_imports
-from ftrain.launch.worker.messages import FileStamp, LateImports, Preload, Preloading, stamp_file
-from ftrain.launch.worker.script_imports import (
+from ftrain.launch.worker.messages import LateImports, Preload, Preloading
+from ftrain.runtime.script.imports import (
     ANY_VARIABLE,
     Import,
     ScriptScanner,

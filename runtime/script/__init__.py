@@ -1,7 +1,8 @@
 """Reads the user's script: its frames, bytecode, source and live objects.
 
 No other part of ftrain does that, apart from capturing stacks, and this package imports nothing
-else of ``runtime/``.  It runs none of the script's code.  The first six modules import no torch.
+else of ``runtime/``.  It runs none of the script's code.  Only the modules about live values,
+and their users, import torch.
 
 The running program, whose form depends on the Python version:
 
@@ -26,6 +27,11 @@ Live values:
 - ``plain_values.py``: reads ``a.b`` and ``a[b]`` where that needs no property or operator.
 - ``budget.py``: limits how much is read in all, by a count that is equal in every process.
 - ``look.py``: the script's variables and attributes at one step boundary.
+
+Before the script runs, for the launcher:
+
+- ``imports.py``: the imports at the top of the script, which the fork server runs in advance.
+- ``reproducibility.py``: code that prevents an exact resume, for ``ftrain doctor``.
 
 Names:
 

@@ -8,7 +8,7 @@ import pytest
 from locations import ROOT
 
 from ftrain.launch.cli import doctor, main
-from ftrain.launch.cli.reproducibility import find_obstacles
+from ftrain.runtime.script.reproducibility import find_obstacles
 
 
 @pytest.mark.slow

@@ -10,9 +10,9 @@ from test_script_imports import install, warm, write  # noqa: F401
 from ftrain.comms.environment import changed_variables, environment_snapshot, watch_environment
 from ftrain.comms.files.handoff import Handoff
 from ftrain.comms.host.host_memory import HostMemory
+from ftrain.comms.host.source_files import stamp_file
 from ftrain.launch.worker import late_imports
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
-from ftrain.launch.worker.messages import stamp_file
 
 # A forked rank runs the script; then its parent preloads what the rank has recorded.
 PRELOAD = """

@@ -14,7 +14,7 @@ from serving import Serving
 from ftrain.comms.transport.local import pair
 from ftrain.launch.worker.messages import InterruptLateImports, LateImports, Preload, ServerReady
 from ftrain.launch.worker.preloader import Preloader
-from ftrain.launch.worker.script_imports import Import, SetVariable, scan_script
+from ftrain.runtime.script.imports import Import, SetVariable, scan_script
 
 LAZY = """
     import importlib

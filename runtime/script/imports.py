@@ -23,8 +23,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
 from ftrain._compat import moved_names
-from ftrain.comms.host.source_files import is_installed, is_library_file
-from ftrain.launch.worker.messages import FileStamp, stamp_file
+from ftrain.comms.host.source_files import FileStamp, is_installed, is_library_file, stamp_file
 
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 
