@@ -6,7 +6,6 @@ that trains by itself becomes the ranks' program, and a program that starts a jo
 
 from __future__ import annotations
 
-import ast
 import os
 import re
 import shutil
@@ -24,6 +23,7 @@ from ftrain.launch.common.validation.launchers import launcher_of
 from ftrain.launch.common.validation.script import check_program, check_script
 from ftrain.launch.supervisor.found_job import gives_ranks
 from ftrain.launch.supervisor.options import LaunchRequest
+from ftrain.runtime.script.imports import imported_packages
 
 # These start a job even if ftrain's options give the number of ranks.
 _TOOLS = ("llamafactory-cli", "lmf", "swift", "axolotl", "trl")
@@ -122,13 +122,8 @@ def _is_wrapper(path: str) -> bool:
         source = Path(path).read_bytes()
         if not _STARTS_PROCESSES.search(source) or re.search(rb"\b(LOCAL_)?RANK\b", source):
             return False
-        nodes = list(ast.walk(ast.parse(source)))
-        modules = [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
-        modules += [
-            one.name for node in nodes if isinstance(node, ast.Import) for one in node.names
-        ]
         trains = re.search(rb"\boptim\b|\bimportlib\b|\brunpy\b", source)
-        return not trains and {name.partition(".")[0] for name in modules} <= _NO_TRAINER
+        return not trains and imported_packages(source) <= _NO_TRAINER
     return False
 
 

@@ -39,6 +39,7 @@ from ftrain.runtime.integrations.interface import (
     target_of,
 )
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
+from ftrain.runtime.script.functions import module_of_function
 from ftrain.runtime.session import checkpoint_directory, follows_trainer
 
 _wrappers: set[Callable[..., Any]] = set()
@@ -169,7 +170,7 @@ def _watch_main(adapter: TrainerAdapter) -> None:
 
     def build_class(build: Any, body: Any, name: str, /, *bases: Any, **named: Any) -> Any:
         kind = build(body, name, *bases, **named)
-        if body.__globals__.get("__name__") == "__main__" and adapter.trainer.endswith(f":{name}"):
+        if module_of_function(body) == "__main__" and adapter.trainer.endswith(f":{name}"):
             _watch_class(kind, adapter.method)
         return kind
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
+from typing import Any
+
+from ftrain.runtime.script.functions import mentioned_names
 
 _EXITS = frozenset({"exit", "quit", "SystemExit"})
 
 
 def may_exit(owners: Collection[object], hooks: Iterable[str]) -> bool:
     """Whether one of these methods names an exit in its own code."""
-    methods = (getattr(owner, hook, None) for hook in hooks for owner in owners)
-    codes = (getattr(method, "__code__", None) for method in methods)
-    return any(_EXITS.intersection(code.co_names) for code in codes if code is not None)
+    methods: Iterable[Any] = (getattr(owner, hook, None) for hook in hooks for owner in owners)
+    functions = (method for method in methods if hasattr(method, "__code__"))
+    return any(_EXITS.intersection(mentioned_names(function)) for function in functions)
 
 
 @contextmanager

@@ -6,10 +6,7 @@ calls that loop has a phase of its own before or after it, and only gets a warni
 
 from __future__ import annotations
 
-import dis
-import inspect
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
 from types import FunctionType
 from typing import Any
 
@@ -18,7 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.base.notices import notice
-from ftrain.runtime.script.bytecode import code_in
+from ftrain.runtime.script.functions import closure_of, may_call_inherited, module_of_function
 
 # An object, and the methods through which its framework gets to the loop, outermost first.
 Route = tuple[object, Sequence[str]]
@@ -37,7 +34,8 @@ class OwnLoopWatch:
             for index, method in enumerate(methods):
                 if kind := next((one for one in own if method in vars(one)), None):
                     self._overrides.append(name := f"{kind.__name__}.{method}()")
-                    if not any(_continues(one, methods[index:]) for one in _functions(own)):
+                    below = methods[index + 1 :]
+                    if not any(may_call_inherited(one, method, below) for one in _functions(own)):
                         self._replacements.append(name)
 
     def watch(self) -> None:
@@ -94,34 +92,8 @@ def _functions(kinds: Iterable[type]) -> Iterator[FunctionType]:
         if not isinstance(function := waiting.pop(), FunctionType) or function in seen:
             continue
         seen.add(function)
-        if function.__globals__.get("__name__", "").startswith("ftrain."):  # --attach's wrapper
+        if module_of_function(function).startswith("ftrain."):  # --attach's wrapper
             waiting.append(getattr(function, "__wrapped__", None))
         else:
             yield function
-            waiting += _enclosed(function).values()
-
-
-def _enclosed(function: FunctionType) -> dict[str, Any]:
-    try:
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        return {name: cell.cell_contents for name, cell in cells}
-    except ValueError:  # a variable that has no value yet
-        return {}
-
-
-def _continues(function: FunctionType, methods: Sequence[str]) -> bool:
-    """Whether it may call the inherited ``methods[0]``, or one of the methods below that."""
-    known = function.__globals__ | _enclosed(function)
-    for code in code_in(function.__code__):
-        if not set(methods[1:]).isdisjoint(code.co_names):
-            return True
-        # `model.train()` has the same name, so look at whose method it is.
-        for owner, load in pairwise(dis.get_instructions(code)):
-            if load.argval != methods[0] or not load.opname.startswith("LOAD_"):
-                continue
-            of_super = load.opname == "LOAD_SUPER_ATTR" or owner.opname == "CALL"
-            name = str(owner.argval)
-            of_class = name[:1].isupper() or inspect.isclass(known.get(name))
-            if of_class or (of_super and "super" in code.co_names):
-                return True
-    return False
+            waiting += closure_of(function).values()

@@ -43,6 +43,11 @@ def is_leaving_except_clause(frame: FrameType) -> bool:
     return any(operation.opname == "POP_EXCEPT" for operation in _on_current_line(frame))
 
 
+def line_mentions(frame: FrameType, names: tuple[str, ...]) -> bool:
+    """Whether the frame's current line uses a variable or an attribute with one of these names."""
+    return any(operation.argval in names for operation in _on_current_line(frame))
+
+
 def _on_current_line(frame: FrameType) -> Iterator[dis.Instruction]:
     for operation in dis.get_instructions(frame.f_code):
         if operation.positions and operation.positions.lineno == frame.f_lineno:
@@ -94,6 +99,16 @@ def sets_attribute(code: CodeType, name: str) -> bool:
         if name in part.co_names
         for operation in dis.get_instructions(part)
     )
+
+
+def owners_of_attribute(code: CodeType, name: str) -> Iterator[str]:
+    """For each ``owner.name`` in ``code``: the owner's name, or "super" for ``super().name``."""
+    for owner, load in pairwise(dis.get_instructions(code)):
+        if load.argval != name or not load.opname.startswith("LOAD_"):
+            continue
+        # Python 3.11 has no instruction for super(), so any call's result may be that.
+        may_be_super = load.opname == "LOAD_SUPER_ATTR" or owner.opname == "CALL"
+        yield "super" if may_be_super and "super" in code.co_names else str(owner.argval)
 
 
 @lru_cache(maxsize=64)

@@ -17,6 +17,7 @@ from ftrain.runtime.script.plain_values import (
     NeedsCodeError,
     attribute_of,
     config_data,
+    config_keys,
     has_plain_operators,
     is_config,
     is_plain_data,
@@ -177,4 +178,6 @@ def _contains(container: Any, value: Any) -> bool:
     # A search in a dict compares only the keys, so its values may be anything.
     if isinstance_of(container, dict) and has_plain_operators(container):
         container = list(container)
+    elif is_config(container) and isinstance(container, Mapping):
+        container = config_keys(container)
     return value in _operand(container)

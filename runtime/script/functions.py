@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from types import FunctionType, MethodType
+from types import CellType, FunctionType, MethodType
 from typing import Any
 
-from ftrain.runtime.script.bytecode import sets_attribute
+from ftrain.runtime.script.bytecode import code_in, owners_of_attribute, sets_attribute
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import class_members, class_name, classes, module_of
 
@@ -31,6 +31,11 @@ def module_of_function(function: FunctionType) -> str:
     return str(function.__globals__.get("__name__"))
 
 
+def defining_module(value: object) -> str:
+    """:func:`module_of_function` for any callable; "" if it is not a Python function or method."""
+    return str(getattr(value, "__globals__", {}).get("__name__", ""))
+
+
 def own_scope(function: FunctionType) -> str:
     """The scope of the function's local variables, as ``module:function``."""
     return f"{module_of_function(function)}:{function.__code__.co_qualname}"
@@ -45,10 +50,36 @@ def closure_scope(function: FunctionType) -> str:
 def closure_of(function: FunctionType) -> dict[str, Any]:
     """The values of the function's closure by name, without variables that have no value yet."""
     variables = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+    for name, cell in closure_cells(function).items():
         with suppress(ValueError):
             variables[name] = cell.cell_contents
     return variables
+
+
+def closure_cells(function: FunctionType) -> dict[str, CellType]:
+    """The cells of the function's closure by name.  Setting ``cell_contents`` sets the variable."""
+    return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+
+
+def globals_of_function(function: FunctionType) -> dict[str, Any]:
+    """The globals of the function's module.  This is the live dict, not a copy."""
+    return function.__globals__
+
+
+def mentioned_names(function: FunctionType) -> tuple[str, ...]:
+    """The globals and attributes that the function's own code names, without inner functions."""
+    return function.__code__.co_names
+
+
+def with_variables(function: FunctionType, values: Mapping[str, Any]) -> FunctionType:
+    """A copy of the function that sees other ``values`` in its closure and its globals."""
+    cells = closure_cells(function)
+    closure = (CellType(values[name]) if name in values else cell for name, cell in cells.items())
+    new_globals = {name: value for name, value in values.items() if name not in cells}
+    module = function.__globals__ | new_globals if new_globals else function.__globals__
+    copy = FunctionType(function.__code__, module, None, function.__defaults__, tuple(closure))
+    copy.__kwdefaults__ = function.__kwdefaults__
+    return copy
 
 
 def code_name(value: Any) -> str:
@@ -106,3 +137,16 @@ def is_set_by_class(kind: type, name: str) -> bool:
     members = (member for base in classes(kind) for member in class_members(base).values())
     functions = (function for member in members for function in functions_of(member))
     return any(sets_attribute(function.__code__, name) for function in functions)
+
+
+def may_call_inherited(function: FunctionType, method: str, others: Collection[str]) -> bool:
+    """Whether the function may call a base class's ``method``, or any method among ``others``."""
+    variables = function.__globals__ | closure_of(function)
+    for code in code_in(function.__code__):
+        if not set(others).isdisjoint(code.co_names):
+            return True
+        # `model.train()` has the name of a trainer's method, so it matters whose method it is.
+        for owner in owners_of_attribute(code, method):
+            if owner == "super" or owner[:1].isupper() or isinstance(variables.get(owner), type):
+                return True
+    return False

@@ -24,6 +24,8 @@ from pathlib import Path
 
 from ftrain._compat import moved_names
 from ftrain.comms.host.source_files import FileStamp, is_installed, is_library_file, stamp_file
+from ftrain.runtime.script.source import parse
+from ftrain.runtime.script.syntax import last_name
 
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 
@@ -155,7 +157,7 @@ class ScriptScanner:
     def _read(self, path: str, name: str, package: str) -> None:
         try:
             source = Path(path).read_bytes()
-            tree = ast.parse(source)
+            tree = parse(source)
             self._read_bytes += len(source)
             self._unsearched.append(tree)
             self._follow_block(tree.body, name, package)
@@ -222,6 +224,21 @@ class ScriptScanner:
         return spec.name == self._own_package or not installed
 
 
+def imported_packages(source: bytes) -> set[str]:
+    """The top-level packages that a file imports anywhere; "" for ``from . import x``.
+
+    Raises:
+        SyntaxError, ValueError: the text is not Python.
+    """
+    modules = []
+    for node in ast.walk(parse(source)):
+        if isinstance(node, ast.ImportFrom):
+            modules.append(node.module or "")
+        elif isinstance(node, ast.Import):
+            modules += (alias.name for alias in node.names)
+    return {module.partition(".")[0] for module in modules}
+
+
 def _find_specs(name: str) -> Iterator[ModuleSpec]:
     """The specs of a module's packages and its own, as far as they exist. Imports nothing."""
     top, *rest = name.split(".")
@@ -282,10 +299,6 @@ def _constant_assignment(node: ast.stmt) -> SetVariable | None:
     return None
 
 
-def _last_name(node: ast.AST) -> str:
-    return str(getattr(node, "attr", getattr(node, "id", "")))
-
-
 def _is_definition(node: ast.stmt) -> bool:
     """Whether a statement only binds names in its own module or class."""
     match node:
@@ -314,21 +327,21 @@ def _is_names(target: ast.expr) -> bool:
 def _is_harmless(expression: ast.AST) -> bool:
     """No effect on later imports, and no look at what they would change."""
     return not any(
-        _last_name(node) in ("environ", "modules")
-        or (isinstance(node, ast.Call) and _last_name(node.func) not in _HARMLESS_CALLS)
+        last_name(node) in ("environ", "modules")
+        or (isinstance(node, ast.Call) and last_name(node.func) not in _HARMLESS_CALLS)
         for node in ast.walk(expression)
     )
 
 
 def _written_variables(node: ast.AST) -> list[str]:
     match node:
-        case ast.Subscript(target, key, ast.Store() | ast.Del()) if _last_name(target) == "environ":
+        case ast.Subscript(target, key, ast.Store() | ast.Del()) if last_name(target) == "environ":
             keys = [key]
         case ast.Call(ast.Attribute(target, method), keys) if (
-            _last_name(target) == "environ" and method in _ENVIRONMENT_WRITERS
+            last_name(target) == "environ" and method in _ENVIRONMENT_WRITERS
         ):
             pass
-        case ast.Call(function) if _last_name(function) in ("putenv", "load_dotenv"):
+        case ast.Call(function) if last_name(function) in ("putenv", "load_dotenv"):
             keys = []
         case _:
             return []

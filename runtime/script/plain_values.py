@@ -184,6 +184,11 @@ def is_config(value: object) -> bool:
     return module_of(type(value)) in ("omegaconf.dictconfig", "omegaconf.listconfig")
 
 
+def config_keys(config: Any) -> list[Any]:
+    """The keys of a ``DictConfig`` that ``in`` finds: all but those whose value is ``???``."""
+    return [key for key in config if not sys.modules["omegaconf"].OmegaConf.is_missing(config, key)]
+
+
 def config_data(config: Any) -> dict[Any, Any] | list[Any]:
     """A configuration's values in a dict or a list.  Nested configurations are converted too."""
     is_list = module_of(type(config)) == "omegaconf.listconfig"

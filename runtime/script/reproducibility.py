@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+from ftrain.runtime.script.source import parse
+
 NEVER_EXACT = (
     "draws random numbers from a generator of its own that the Session was not given",
     "seeds from the clock or from the operating system",
@@ -38,7 +40,7 @@ def find_obstacles(source: bytes) -> list[tuple[int, str]]:
 
     Raises SyntaxError for what is not Python.
     """
-    found = {(node_line, message) for node_line, message in _walk(ast.parse(source))}
+    found = {(node_line, message) for node_line, message in _walk(parse(source))}
     return sorted(found)
 
 

@@ -86,6 +86,19 @@ RUNTIME_LAYERS = (
 )
 LAYER = {name: number for number, names in enumerate(RUNTIME_LAYERS) for name in names}
 
+# What only runtime/script/ may use: the means to read source, bytecode, and a function's variables.
+SCRIPT_MODULES = frozenset({"ast", "dis", "linecache", "opcode", "symtable", "tokenize"})
+SCRIPT_ATTRIBUTES = frozenset(
+    re.findall(
+        r"\w+",
+        """f_locals gi_frame gi_code co_code co_consts co_names co_varnames co_freevars co_cellvars
+        co_flags co_positions co_lines __closure__ __globals__ getsource getsourcelines
+        getclosurevars""",
+    )
+)
+# Within runtime/script/, each of these has one home.
+SCRIPT_HOMES = {"dis": "bytecode.py", "linecache": "source.py", "ast.parse": "source.py"}
+
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
     ("patching", "launch/worker/import_checks.py"): "corrects a rank that a preloaded module read",
@@ -97,6 +110,9 @@ LET_OFF: dict[tuple[str, str], str] = {
         "patching",
         "runtime/extensions/fast_restart/cache/hooks.py",
     ): "builds subclasses of list and of module classes",
+    ("script_reading", "launch/worker/import_recorder.py"): "reads only libraries' functions",
+    ("script_reading", "runtime/base/patching/catalog.py"): "reads only libraries' functions",
+    ("script_reading", "runtime/state/models/compiled_shapes.py"): "f_locals is a field of Dynamo",
     ("patching", "runtime/base/failures.py"): "decorates ftrain's own functions",
     ("unfinished_marks", "tests/project/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
@@ -244,6 +260,30 @@ def device_calls(source: Source) -> Complaints:
         for home, names in homes.items():
             if source.path != home and any(f"{one}." in f"{name}." for one in names):
                 yield line, f"uses {name}: ask {home}"
+
+
+def script_reading(source: Source) -> Complaints:
+    """Only runtime/script/ reads the script's source, bytecode and variables.  Nobody calls eval.
+
+    Other code may capture stacks: each frame's module, file, function and position.
+    """
+    if not source.is_package_code:
+        return
+    is_home = source.path.startswith("runtime/script/")
+    imported = [(line, name.split(".")[0]) for line, name in source.imports()]
+    called = [(call.lineno, name) for call, name in source.calls()]
+    for line, name in (*imported, *called):
+        if name in SCRIPT_HOMES and source.path != f"runtime/script/{SCRIPT_HOMES[name]}":
+            yield line, f"uses {name}: ask runtime/script/{SCRIPT_HOMES[name]}"
+        elif name in SCRIPT_MODULES and not is_home:
+            yield line, f"uses {name}: ask runtime/script/"
+        elif name == "eval":
+            yield line, "eval runs the script's code: ask runtime/script/expressions.py"
+    for node in () if is_home else source.nodes:
+        # A string may be for getattr().
+        name = node.value if isinstance(node, ast.Constant) else getattr(node, "attr", "")
+        if name in SCRIPT_ATTRIBUTES:
+            yield node.lineno, f"uses {name}: ask runtime/script/"
 
 
 def function_length(source: Source) -> Complaints:
@@ -439,6 +479,7 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     protocol_purity,
     environment_reads,
     device_calls,
+    script_reading,
     function_length,
     launch_roles,
     released_paths,
@@ -483,6 +524,13 @@ def test_repository_keeps_the_rule(rule: Callable[[Source], Complaints]) -> None
 HEAD = '"""Doc."""\nfrom __future__ import annotations\n'
 PROTOCOL = "comms/protocol/x.py"
 VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
+    (script_reading, "runtime/state/x.py", "import ast"),
+    (script_reading, "launch/x.py", "from linecache import getlines"),
+    (script_reading, "runtime/step/x.py", "variables = frame.f_locals"),
+    (script_reading, "runtime/step/x.py", "cells = getattr(function, '__closure__', ())"),
+    (script_reading, "runtime/script/x.py", "import dis"),
+    (script_reading, "runtime/script/x.py", "tree = ast.parse(text)"),
+    (script_reading, "runtime/script/x.py", "holds = eval(condition)"),
     (import_direction, "comms/x.py", "from ftrain.checkpoint import codec"),
     (import_direction, "comms/x.py", "def f():\n    import ftrain.launch.job"),
     (import_direction, "snapshot/x.py", "from ..recovery import faults"),
@@ -542,6 +590,8 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (message_terms, "runtime/x.py", "raise StateError('the image is torn')"),
 ]
 ALLOWED: list[tuple[Callable[[Source], Complaints], str, str]] = [
+    (script_reading, "runtime/script/x.py", "import ast\nvariables = frame.f_locals"),
+    (script_reading, "runtime/step/x.py", "place = frame.f_code.co_filename, frame.f_lineno"),
     (
         import_direction,
         "snapshot/x.py",

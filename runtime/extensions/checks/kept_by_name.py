@@ -22,7 +22,7 @@ from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObje
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach
 from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
 from ftrain.runtime.script.flow.program import Program
-from ftrain.runtime.script.functions import is_set_by_class
+from ftrain.runtime.script.functions import closure_cells, is_set_by_class
 from ftrain.runtime.script.look import Look
 from ftrain.runtime.script.objects import is_atom
 from ftrain.runtime.state.run_state import RunState
@@ -123,7 +123,7 @@ def _keep_variable(name: str, variable: str, objects: list[Any], look: Look) -> 
 def _keep_local(module: str, name: str, objects: list[Any], look: Look) -> bool:
     """Keep a local or closure variable; returns whether it was found."""
     functions = [one for one in objects if type(one) is FunctionType and one.__module__ == module]
-    if closures := [one for one in functions if name in one.__code__.co_freevars]:
+    if closures := [one for one in functions if name in closure_cells(one)]:
         for function in closures:
             KEPT.add_closure(function, name)
         return True

@@ -6,7 +6,6 @@ answered, the agent draws no conclusion from the rank's tables.
 
 from __future__ import annotations
 
-import dis
 import threading
 import time
 from collections import defaultdict
@@ -29,6 +28,7 @@ from ftrain.runtime.extensions.diagnosis.flight_recorder import (
 )
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.recorder import THROUGHPUT_NS, identifier, stride_of
+from ftrain.runtime.script.bytecode import line_mentions
 from ftrain.runtime.step.monitor.frames import read_stack
 from ftrain.runtime.step.monitor.main_thread import locate
 
@@ -289,10 +289,5 @@ def _where(frame: FrameType | None) -> Where:
         return where
     while frame is not None and "/torch/" in frame.f_code.co_filename:
         frame = frame.f_back
-    if frame is None:
-        return Where.USER
-    for instruction in dis.get_instructions(frame.f_code):
-        on_line = instruction.positions and instruction.positions.lineno == frame.f_lineno
-        if on_line and instruction.argval in ("wait", "wait_tensor", "wait_all"):
-            return Where.COLLECTIVE
-    return Where.USER
+    is_waiting = frame is not None and line_mentions(frame, ("wait", "wait_tensor", "wait_all"))
+    return Where.COLLECTIVE if is_waiting else Where.USER

@@ -20,6 +20,7 @@ from ftrain.runtime.base.rank_process import launcher
 from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.resize import wording
 from ftrain.runtime.extensions.resize.passes import BackwardPasses
+from ftrain.runtime.script.frames import local_variables
 from ftrain.runtime.state.resize.history import Check, Update, rates_of
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
@@ -109,7 +110,7 @@ class ResizeCheck(StepObserver):
             return ""
         is_scheduler = self._run.training.hyperparameters.is_scheduler
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-        in_scheduler = any(is_scheduler(frame.f_locals.get("self")) for frame in frames)
+        in_scheduler = any(is_scheduler(local_variables(frame).get("self")) for frame in frames)
         # Only the function that has raised: one around the whole loop may have such a name too.
         in_function = any(_COMPUTES_RATE.search(frame.f_code.co_name) for frame in frames[-1:])
         if not (in_scheduler or in_function):

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.script.functions import defining_module
 from ftrain.runtime.state.optimizers.fused_adam import is_fused_adam, load_scales, saved_scales
 from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.tensors.sharding import is_dtensor, local_part
@@ -73,7 +74,7 @@ def load_module(module: Module, entries: Mapping[str, Any]) -> None:
 def _is_foreign(function: Any) -> bool:
     function = getattr(function, "func", function)  # of a functools.partial
     module = getattr(function, "__module__", None) or ""
-    defined_in = getattr(function, "__globals__", {}).get("__name__", module)  # despite @wraps
+    defined_in = defining_module(function) or module
     if defined_in == Patches.__module__:  # ftrain's wrapper only watches
         return _is_foreign(function.__wrapped__)
     return not (module.startswith("torch.") and defined_in.startswith("torch."))

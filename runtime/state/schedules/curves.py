@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from types import CellType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+
+from ftrain.runtime.script.functions import (
+    closure_of,
+    globals_of_function,
+    mentioned_names,
+    with_variables,
+)
 
 _Groups = list[dict[str, Any]]
 _Factor = Callable[[int], float]
@@ -140,15 +146,7 @@ def _with_numbers(function: Any, numbers: Mapping[str, float]) -> Any:
     if isinstance(function, partial):
         keywords = {name: other.pop(name, value) for name, value in function.keywords.items()}
         return partial(_with_numbers(function.func, other), *function.args, **keywords)
-    if not other:
-        return function
-    code = function.__code__
-    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
-    closure = tuple(CellType(other.pop(name)) if name in other else cell for name, cell in cells)
-    scope = function.__globals__ | other if other else function.__globals__
-    copy = FunctionType(code, scope, None, function.__defaults__, closure)
-    copy.__kwdefaults__ = function.__kwdefaults__
-    return copy
+    return with_variables(function, other) if other else function
 
 
 def _keys(scheduler: Any) -> set[Any]:
@@ -177,12 +175,10 @@ def _variables(function: Any) -> dict[str, Any]:
         return _variables(function.func) | function.keywords
     if not isinstance(function, FunctionType):
         return {}
-    code, scope = function.__code__, function.__globals__
-    found = {name: scope[name] for name in code.co_names if name in scope}
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # it is assigned later
-            found[name] = cell.cell_contents
+    names = mentioned_names(function)
+    module = globals_of_function(function)
+    found = {name: module[name] for name in names if name in module} | closure_of(function)
     for name, value in list(found.items()):  # as in ``args.max_steps``
         attributes = {} if isinstance(value, ModuleType) else getattr(value, "__dict__", {})
-        found |= {f"{name}.{key}": attributes[key] for key in code.co_names if key in attributes}
+        found |= {f"{name}.{key}": attributes[key] for key in names if key in attributes}
     return found

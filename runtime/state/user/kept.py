@@ -18,7 +18,13 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.value_types import set_attributes
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.script.functions import is_set_by_class
+from ftrain.runtime.script.functions import (
+    closure_cells,
+    closure_scope,
+    globals_of_function,
+    is_set_by_class,
+    mentioned_names,
+)
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import generator_digest, is_generator
 from ftrain.runtime.state.user.held_values import HeldValue
@@ -55,7 +61,7 @@ def keep(owner: Any, /, *attributes: str) -> None:
     """
     if attributes:
         KEPT.add_attributes(owner, attributes)
-    elif isinstance(owner, FunctionType) and (owner.__closure__ or owner.__code__.co_names):
+    elif isinstance(owner, FunctionType) and (closure_cells(owner) or mentioned_names(owner)):
         KEPT.add_variables(owner)
     else:
         raise SessionError(
@@ -114,16 +120,16 @@ class Kept:
 
     def add_variables(self, function: FunctionType) -> None:
         """Keep the variables that ``function`` refers to.  It is never called."""
-        code, found, module = function.__code__, function.__globals__, str(function.__module__)
-        for name in code.co_names:
-            if name not in found:
+        variables = globals_of_function(function)
+        for name in mentioned_names(function):
+            if name not in variables:
                 raise SessionError(
                     f"ftrain.keep(): there is no variable {name!r}: list only variables in the "
                     'lambda, after their first assignment; for an attribute use keep(obj, "name")'
                 )
-        for name in code.co_names:
-            self.add_global(module, found, name)
-        for name in code.co_freevars:
+        for name in mentioned_names(function):
+            self.add_global(str(function.__module__), variables, name)
+        for name in closure_cells(function):
             self.add_closure(function, name)
 
     def add_global(self, module: str, variables: dict[str, Any], name: str) -> None:
@@ -133,9 +139,9 @@ class Kept:
 
     def add_closure(self, function: FunctionType, name: str) -> None:
         """Keep a variable of the function around ``function``."""
-        code = function.__code__
-        scope = f"{function.__module__}:{code.co_qualname.rpartition('.<locals>.')[0]}"
-        key, cell = f"{scope}.{name}", (function.__closure__ or ())[code.co_freevars.index(name)]
+        scope = f"{function.__module__}:{closure_scope(function).partition(':')[2]}"
+        key = f"{scope}.{name}"
+        cell = closure_cells(function)[name]
         holder: Callable[[], Any] = partial(lambda one: one, cell)
         if self._started:  # it ends with the function's call, as one epoch's sum does
             holder = self._cells[key] = Reference(cell)

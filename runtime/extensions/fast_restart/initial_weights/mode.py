@@ -26,6 +26,7 @@ from ftrain.runtime.extensions.fast_restart.initial_weights.storages import (
     storage_of,
     tensors_in,
 )
+from ftrain.runtime.script.functions import defining_module
 from ftrain.runtime.state.models import nested, places
 from ftrain.runtime.state.tensors import tensor_parts
 
@@ -146,7 +147,7 @@ class DeferredInit(TorchFunctionMode):
         kwargs: Mapping[str, Any],
     ) -> Any:
         """Carry out a call without reading tracked values, if that is possible."""
-        if name in _INIT_FILLS and getattr(func, "__globals__", None) is vars(torch.nn.init):
+        if name in _INIT_FILLS and defining_module(func) == torch.nn.init.__name__:
             return self._fill(func, run, tensor, args, kwargs)
         records_graph = torch.is_grad_enabled() and tensor.requires_grad
         if func in _FILLS and not records_graph:
