@@ -3,6 +3,10 @@
 A backend counts the collectives that the host has enqueued, and the flight recorder's counters say
 how many of them have completed.  Each mark in the GPU's stream keeps the backends' counts, which
 shows the collectives that the GPU can't have reached.  Only timed steps add names and sizes.
+
+Sequence numbers can't tell some hangs apart.  Different calls, and two groups' collectives in
+opposite orders, look like a collective that all ranks have entered.  In a group with sends or
+receives, a GPU that sticks just after a collective looks as if it waited in it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 A dump of the entries holds the GIL, and copies the whole buffer even with ``onlyActive``.  That of
 ``ProcessGroupNCCL`` also queries CUDA events, which a driver may block in just the hang that is to
 be explained.  So of that recorder, and of a large one, only the counters are read.
+
+The entries can mislead in these cases:
+
+* With torch 2.16, a collective that the backend has refused looks pending until its group completes
+  another one.  With gloo, it looks pending until the step ends.
+* With torch 2.13, gloo's ``reduce_scatter`` appears as the ``all_reduce`` that implements it.
+* If a group with both gloo and the newer NCCL backend is created after the Session, and two threads
+  use it at once, a hang in it may be found late or blamed on the wrong rank.
 """
 
 from __future__ import annotations
