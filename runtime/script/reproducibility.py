@@ -83,7 +83,7 @@ def _call(node: ast.Call) -> Iterator[str]:
     if _is_true(keywords.get("find_unused_parameters")):
         yield "find_unused_parameters=True: DDP's summation order may differ after a restart"
     if name.endswith("register_comm_hook"):
-        yield "a DDP communication hook: its state is not saved in snapshots or checkpoints"
+        yield "a DDP communication hook: PowerSGD's error feedback is saved only for a small model"
     mode = keywords.get("mode")
     value = mode.value if isinstance(mode, ast.Constant) else None
     if name.endswith("compile") and isinstance(value, str) and value.startswith("max-autotune"):
