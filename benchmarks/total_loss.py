@@ -48,7 +48,7 @@ from loss_model import Failure, Job, adaptive_loss_s, best_fixed_loss_s, random_
 
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.output.formatting import age_text
-from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE
+from ftrain.launch.coordinator.state import FAILURE_HISTORY
 from ftrain.launch.reporting.schedule import schedule_text
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.protocol.failure_history import FailureHistory, published_mtbf_s
@@ -92,7 +92,7 @@ def running(
     with tempfile.TemporaryDirectory(prefix="ftrain-total-loss-") as folder:
         if history is not None:
             (state := Path(folder, "run", "state")).mkdir(parents=True)
-            (state / HISTORY_FILE).write_bytes(msgspec.json.encode(history))
+            (state / FAILURE_HISTORY.name).write_bytes(msgspec.json.encode(history))
         with launched([*command, *overrides, *script], Path(folder), environment) as launch:
             launch.wait_for(bool, 300)
             yield launch

@@ -13,9 +13,11 @@ A job's loop:
 
 What survives the process:
 
-- ``job_state.py``: loads and stores the state as a whole.
-- ``state.py``: the files that hold it.
+- ``state.py``: lists the state files, and says which are synced and which may be damaged.
+- ``state_store.py``: reads and writes all of them, and their copy in etcd.
+- ``job_state.py``: the order in which the coordinator loads and saves its state.
 - ``observations.py``: the facts from events that decisions need, since the log drops old events.
+- ``observation_tracker.py``: updates those facts with each event, and has them stored.
 - ``ownership.py``: the claims on the run directory and the checkpoint directory.
 
 What the features use:

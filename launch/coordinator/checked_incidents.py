@@ -3,36 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
-from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import CheckOutcome, Formation, NodeReport, RestartCheck
-from ftrain.comms.wire import BAD_INPUT
+from ftrain.launch.coordinator.state import WAITING_RECORD, WaitingRecord
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.launch.reporting.incidents import IncidentRecord, ResumeRecord
 from ftrain.recovery.protocol.restart_check import combined
 
 _INTERRUPTED = "another failure came first"
-
-
-@dataclass(frozen=True, slots=True)
-class _Waiting:
-    launch: str
-    record: IncidentRecord | None
-    nodes: frozenset[int]
-    resume: ResumeRecord | None = None  # in place of an incident
-    earlier: RestartCheck | None = None  # of an earlier restart that the restored state comes from
-
-    @property
-    def epoch(self) -> int:
-        """The number of the generation that is checked."""
-        record = self.record or self.resume
-        return record.new_epoch if record else 0
 
 
 class CheckedIncidents:
@@ -50,13 +31,19 @@ class CheckedIncidents:
         publish: Callable[[IncidentRecord | ResumeRecord], None],
         logged: Collection[int],
     ) -> None:
-        self._path, self._launch, self._files, self._publish = path, launch, files, publish
-        self._checks: dict[int, dict[int, RestartCheck]] = {}  # the newest, by epoch and node
-        self._waiting: _Waiting | None = None
-        with suppress(OSError, *BAD_INPUT):
-            stored = msgspec.json.decode(path.read_bytes(), type=_Waiting)
-            if stored.launch == launch and stored.epoch not in logged:
-                self._waiting = stored
+        self._launch = launch
+        self._publish = publish
+        self._store = StateStore(path.parent, files)
+        self._file = replace(WAITING_RECORD, name=path.name)
+
+        # These are the nodes' newest checks, by generation and node.
+        self._checks: dict[int, dict[int, RestartCheck]] = {}
+
+        # An earlier coordinator of this launch may have died before it could log its record.
+        self._waiting: WaitingRecord | None = None
+        stored = self._store.read(self._file)
+        if stored is not None and stored.launch == launch and stored.epoch not in logged:
+            self._waiting = stored
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
         """Every one of ``nodes`` has completed a step after this incident."""
@@ -67,11 +54,11 @@ class CheckedIncidents:
         earlier = None if why else self._earlier_result(record, len(nodes))
         self._checks = {record.new_epoch: self._checks.get(record.new_epoch, {})}
         awaited = frozenset(() if why else nodes)
-        self._waiting = _Waiting(self._launch, record, awaited, earlier=earlier)
+        self._waiting = WaitingRecord(self._launch, record, awaited, earlier=earlier)
         if self._is_complete():
             self.flush(why)
         else:
-            self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
+            self._store.write_later(self._file, self._waiting)
 
     def expect_resume(self, formation: Formation) -> None:
         """Await the restart check of a generation that follows no failure."""
@@ -79,8 +66,8 @@ class CheckedIncidents:
         if (plan := formation.restore).checks_values and plan.version is not None:
             nodes = frozenset(place.node for place in formation.places)
             resume = ResumeRecord(plan.version.step, formation.epoch)
-            self._waiting = _Waiting(self._launch, None, nodes, resume)
-            self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
+            self._waiting = WaitingRecord(self._launch, None, nodes, resume)
+            self._store.write_later(self._file, self._waiting)
 
     def hear(self, report: NodeReport) -> None:
         """Take a node's report."""
@@ -109,7 +96,7 @@ class CheckedIncidents:
             self._publish(replace(waiting.record, check=check))
         elif waiting.resume is not None and has_stepped:
             self._publish(replace(waiting.resume, check=combined(results)))
-        self._files.submit(self._remove)
+        self._store.write_later(self._file, None)
 
     def _earlier_result(self, record: IncidentRecord, nodes: int) -> RestartCheck | None:
         """The check of a restart that took steps, but failed before it had closed the incident.
@@ -133,11 +120,3 @@ class CheckedIncidents:
     def _is_complete(self) -> bool:
         assert self._waiting is not None
         return sum(not one.provisional for one in self._results()) == len(self._waiting.nodes)
-
-    def _store(self, content: bytes) -> None:
-        with suppress(OSError):  # on a full disk the record stays in memory
-            write_atomically(self._path, content)
-
-    def _remove(self) -> None:
-        with suppress(OSError):
-            self._path.unlink()

@@ -123,7 +123,7 @@ class Coordinator:
         server = await serve(listener, identity, bytes.fromhex(spec.secret), self._handle)
         # Each node has an agent and a supervisor.
         server.expected_peers = 2 * spec.all_nodes
-        self.log.files.submit(partial(write_pid, self.state.directory))
+        self.log.files.submit(partial(write_pid, self.state.store.directory))
         command = command_text(spec.argv, module=spec.module)
         self.log.write(
             LaunchEvent(launch=self.launch, pid=os.getpid(), run_id=spec.run_id, command=command)

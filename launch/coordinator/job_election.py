@@ -31,7 +31,7 @@ from ftrain.launch.common.coordination.job_store import (
 from ftrain.launch.common.coordination.leader_address import set_leader
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.election import ElectionCandidate
-from ftrain.launch.coordinator.state import RecoveryState, RecoveryStore
+from ftrain.launch.coordinator.state import RecoveryState
 from ftrain.launch.coordinator.takeover import announce_to_missing, probe_host
 from ftrain.recovery.protocol.membership.leadership import HostProbe
 from ftrain.recovery.protocol.membership.membership import Membership
@@ -72,17 +72,19 @@ class JobTerm:
         text = f"ftrain: node {node} {verb} the coordinator (term {self.number})"
         return Notice("info", text, {"leader": node, "term": self.number})
 
-    def take_over(
-        self, local: MembershipHard | None, recovery: RecoveryStore
-    ) -> MembershipHard | None:
-        """Combine etcd's state with the run directory's, which may know of other launches."""
-        hard, known = self.stored.hard, (self.stored.published, recovery.state.published)
-        published = max(filter(None, known), default=None)
-        skips = recovery.state.skips.union(hard.replay.skips if hard is not None else ())
-        rewinds = max(recovery.state.rewinds, hard.replay.rewinds if hard else (), key=len)
-        recovery.record(
+    def merge_recovery(self, local: RecoveryState) -> RecoveryState:
+        """Returns the run directory's recovery state with what etcd knows in addition."""
+        hard = self.stored.hard
+        published = max(filter(None, (self.stored.published, local.published)), default=None)
+        skips = local.skips.union(hard.replay.skips if hard else ())
+        rewinds = max(local.rewinds, hard.replay.rewinds if hard else (), key=len)
+        return local.updated(
             withdrawn=self.stored.withdrawn, published=published, skips=skips, rewinds=rewinds
         )
+
+    def take_over(self, local: MembershipHard | None) -> MembershipHard | None:
+        """Chooses etcd's membership state or the run directory's, which may know other launches."""
+        hard = self.stored.hard
         if self.stored.has_begun or local is None:
             return hard
         return hard if hard is not None and hard.epoch >= local.epoch else local

@@ -15,8 +15,8 @@ from ftrain.launch.common.output.notifications import EventNotifications, Run
 from ftrain.launch.common.run_files.events import Event, TextEvent, write_event
 from ftrain.launch.coordinator.nodes import HostNames
 from ftrain.launch.coordinator.notifier import Notifier
+from ftrain.launch.coordinator.observation_tracker import ObservationTracker
 from ftrain.launch.coordinator.own_steps import OwnSteps
-from ftrain.launch.coordinator.state import ObservationStore
 from ftrain.launch.reporting.summary import SummarizingLog
 from ftrain.launch.reporting.trainers import read_step_numbers
 
@@ -54,7 +54,7 @@ class JobLog(Notifier):
     def _word(self, notice: Notice) -> Notice:
         return self.names.name_notice(self.steps.convert_notice(notice))
 
-    def forward(self, observed: ObservationStore) -> None:
+    def forward(self, observed: ObservationTracker) -> None:
         """From now on, give each event to ``observed`` and to the user's notifications."""
         notifications = EventNotifications(Run.of(self._spec))
 

@@ -32,7 +32,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
     """The machine that continues from ``hard``.  It is built before the job's features."""
     spec = job.spec
     config = spec.config
-    recovery = job.state.recovery.state
+    recovery = job.state.store.recovery
     sizing = ElasticSize(elastic_policy(spec, TICK_S), spec.nodes) if spec.elastic else None
     return Membership(
         nodes=spec.nodes,
@@ -59,7 +59,7 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         in_place=config.recovery.in_place,
         warm_spares=WARM_SPARES.key not in config.launch.disabled_features,
         tick_s=TICK_S,
-        stepped_down=usable_step_down(job.state.step_down.stored, config),
+        stepped_down=usable_step_down(job.state.stored_step_down, config),
         near_limit=usable_near_limit(hard.near_limit, config),
         sizing=sizing,
         outages=OutagePolicy(

@@ -29,7 +29,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.transport.addresses import bound_address, listen_tcp
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
-from ftrain.launch.coordinator.state import HardStore
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.recovery.protocol.membership.flush import CheckpointCommit
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.membership.roster import places_of
@@ -71,8 +71,9 @@ class Job:
             formations=3,
             parents=PARENTS,
         )
-        with closing(HardStore(folder / "state")) as state:
-            state.save(hard)
+        with closing(StateStore(folder / "state")) as state:
+            state.open_generation_file()
+            state.save_membership(hard)
         self.orders = []
         self.agent = CoordinatorClient(
             self.spec, 0, 1, report=lambda: self.report, on_directive=self._hear, on_store=print

@@ -1,6 +1,7 @@
 """The coordinator's released classes and stored runs, after its split into features."""
 
 import importlib
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
@@ -8,9 +9,12 @@ import pytest
 
 from ftrain._compat.coordinator import SummaryObservations
 from ftrain.launch.common.run_files.events import MemoryData, MemoryEvent, RunningEvent, read_log
+from ftrain.launch.coordinator.observation_tracker import ObservationTracker
 from ftrain.launch.coordinator.observations import Observations
-from ftrain.launch.coordinator.state import ObservationStore
+from ftrain.launch.coordinator.state import MEMBERSHIP, HardStore, RecoveryState, RecoveryStore
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.membership.records import MembershipHard
 
 STATES = sorted(Path(__file__).parent.glob("releases/**/state/coordinator.json"))
 
@@ -52,5 +56,15 @@ def test_a_released_run_gives_the_observations_that_its_events_would_have_stored
             stored = stored.completed_by(Observations(event.launch))
         stored = stored.after(event)
     assert stored.first_step is not None
-    loaded = ObservationStore(state.parent, Observations.of(run, launch), files=mock.Mock())
+    loaded = ObservationTracker(StateStore(state.parent, mock.Mock()), Observations.of(run, launch))
     assert loaded.current == stored
+
+
+def test_the_released_store_classes_use_the_same_files(tmp_path):
+    hard = MembershipHard(launch="1", epoch=7)
+    with closing(HardStore(tmp_path)) as released:
+        assert released.save(hard) == released.retry() == ""
+        assert released.load() == StateStore(tmp_path).read(MEMBERSHIP) == hard
+    RecoveryStore(tmp_path).record(published=(7, 20), replayed_step=3)
+    expected = RecoveryState(published=(7, 20), replayed_step=3)
+    assert RecoveryStore(tmp_path).state == StateStore(tmp_path).recovery == expected

@@ -5,22 +5,18 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Self
 
-import msgspec
-
 from ftrain._compat.coordinator import SummaryObservations
-from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.comms.timers import sleep_aligned
-from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.observations import Observed
+from ftrain.launch.coordinator.state import FAILURE_HISTORY
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.failure_history import FailureHistory, published_mtbf_s
 from ftrain.recovery.protocol.lapses import FINAL
@@ -28,7 +24,6 @@ from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
-HISTORY_FILE = "failure_history.json"
 _LOOK_S = 1.0
 _STORE_S = 60.0
 # The nodes get a message when the estimate has changed by this factor.
@@ -61,14 +56,14 @@ class JobFailureRate(JobFeature):
         self._config = config
         self._machine = machine
         self._launch = launch
-        self._path = directory / HISTORY_FILE
-        self._files = files
         self._broadcast = broadcast
-        self.history = FailureHistory()
-        with suppress(OSError, *BAD_INPUT):
-            self.history = msgspec.json.decode(self._path.read_bytes(), type=FailureHistory)
+
+        # The history is stored after an important change, and otherwise every `_STORE_S`.
+        self._store = StateStore(directory, files)
+        self.history = self._store.read(FAILURE_HISTORY) or FailureHistory()
         self._stored = self.history
         self._stored_s = 0.0
+
         # The number of nodes that trained at the previous look, and its time.
         self._training_nodes = 0
         self._looked_s = 0.0
@@ -84,7 +79,7 @@ class JobFailureRate(JobFeature):
             job.spec.config,
             job.machine,
             job.log.summary,
-            job.state.directory,
+            job.state.store.directory,
             job.log.files,
             job.agents.broadcast,
             job.state.observed,
@@ -133,7 +128,7 @@ class JobFailureRate(JobFeature):
         if self.history != self._stored and (urgent or now_s >= self._stored_s + _STORE_S):
             self._stored = self.history
             self._stored_s = now_s
-            self._files.submit(partial(_store, self._path, self.history))
+            self._store.write_later(FAILURE_HISTORY, self.history)
 
     def _estimate(self, nodes: int) -> Mtbf:
         # Each rank counts as one GPU.  The published rates leave out preemptions.
@@ -193,9 +188,3 @@ def _signs(troubles: Counter[str]) -> int:
     One that keeps coming back, as throttling does, counts only the 1st, 2nd, 4th, 8th, … time.
     """
     return sum(count.bit_length() for count in troubles.values())
-
-
-def _store(path: Path, history: FailureHistory) -> None:
-    # A failure loses nothing, because the next attempt writes the whole history.
-    with suppress(OSError):
-        write_atomically(path, msgspec.json.encode(history))

@@ -18,6 +18,7 @@ from ftrain.launch.coordinator.features.diagnosis import JobDiagnosis
 from ftrain.launch.coordinator.features.hardware import JobHardware
 from ftrain.launch.coordinator.features.progress import LastStep
 from ftrain.launch.coordinator.features.restores import Restores
+from ftrain.launch.coordinator.state import WAITING_RECORD
 from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.launch.reporting.incidents import IncidentRecord, ResumeRecord, make_record
 from ftrain.recovery.protocol.membership.effects import EndJob, Incident
@@ -37,7 +38,7 @@ class Incidents(JobFeature):
         self._last_step = LastStep()
         logged = {incident.new_epoch for incident in job.log.summary.incidents}
         logged |= {resume.epoch for resume in job.log.summary.resumes}
-        path = job.state.directory / "incident.json"
+        path = job.state.store.directory / WAITING_RECORD.name
         self._checked = CheckedIncidents(path, job.launch, job.log.files, self._report, logged)
         if (incident := job.machine.hard.incident) is not None:  # of an earlier coordinator
             job.log.steps.keep_failures(incident.failures)

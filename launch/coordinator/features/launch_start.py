@@ -21,7 +21,7 @@ class LaunchStart(JobFeature):
         if formation.restarts or job.machine.hard.new_starts:
             return
         new = job.spec.config.launch.run == "new"
-        start = begins(formation.restore, job.state.recovery.state.published, new=new)
+        start = begins(formation.restore, job.state.store.recovery.published, new=new)
         if formation.own_checkpoint is not None and formation.restore.version is None:
             start = "starts from the script's own checkpoint"
         elif job.spec.config.launch.run == "continue" and formation.restore.version is None:

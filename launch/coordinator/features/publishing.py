@@ -44,7 +44,7 @@ class Publishing(JobFeature):
             job.directories.store,
             job.features[Restores].policy.bad_versions,
             job.log.events,
-            published=job.state.recovery.state.published,
+            published=job.state.store.recovery.published,
             copies=self._uploads.copies,
             on_published=self._published,
             launch=job.launch,
@@ -156,7 +156,7 @@ class Publishing(JobFeature):
 
     def _published(self, key: VersionKey) -> None:
         """Called in the thread that published or discovered a checkpoint."""
-        self._job.state.recovery.record(published=key)
+        self._job.state.store.record(published=key)
         for feature in self._job.features:
             feature.on_published(key)
 

@@ -6,23 +6,20 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
-import msgspec
-
 from ftrain.checkpoint.protocol.marks import Mark
-from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodePlace, NodeReport, RestorePlan, VersionId
-from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.restores import Restores
+from ftrain.launch.coordinator.state import REPLICA_REPAIR
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis
 from ftrain.recovery.protocol.repair import RepairState
@@ -48,17 +45,19 @@ class ReplicaRepair(JobFeature):
         self._tries_max = max(_TRIES_MAX, config.detection.node_failures_max if job.spares else 0)
         self._checkpoints = checkpoints
         self._bad = bad
-        self._path = Path(job.run_dir, "state", "replicas.json")
-        self._writing = threading.Lock()
-        self._storing: asyncio.Future[None] | None = None
         self._noticed_ns = time.monotonic_ns()
         self._state = RepairState(launch=launch)
+
+        # The state is written in a thread of its own, which also marks the unsound checkpoints.
+        self._store = StateStore(Path(job.run_dir, "state"))
         self._stored = self._state
+        self._writing = threading.Lock()
+        self._storing: asyncio.Future[None] | None = None
+
         # Without the file, the replicas have to agree anew.
-        with suppress(OSError, *BAD_INPUT):
-            stored = msgspec.json.decode(self._path.read_bytes(), type=RepairState)
-            if stored.launch == launch:
-                self._change(stored)
+        stored = self._store.read(REPLICA_REPAIR)
+        if stored is not None and stored.launch == launch:
+            self._change(stored)
 
     @classmethod
     def for_job(cls, job: JobContext) -> Self:
@@ -145,15 +144,14 @@ class ReplicaRepair(JobFeature):
         if state.going_back:
             self._bad.rule_out([self._mark])
         if state.going_back or self._storing is None or self._storing.done():
-            self._storing = asyncio.ensure_future(off_loop(self._store))
+            self._storing = asyncio.ensure_future(off_loop(self._write_newest))
 
-    def _store(self) -> None:
-        """In a thread; writes the newest state, so a stalled disk does not build up a queue."""
+    def _write_newest(self) -> None:
+        """Writes only the newest state, so that a stalled disk does not build up a queue."""
         with self._writing:
             while (state := self._state) != self._stored:
                 # A full disk is reported when the coordinator's state can't be stored.
-                with suppress(OSError):
-                    write_atomically(self._path, msgspec.json.encode(state))
+                self._store.write(REPLICA_REPAIR, state)
                 if state.going_back:
                     self._checkpoints.mark_unsound(state.epoch, state.agreed, state.reason)
                 self._stored = state

@@ -26,7 +26,7 @@ class Restores(JobFeature):
         self._bucket = ""
         in_fleet = bool(config.fleet.coordinator)
         self.policy = RestorePolicy(config.recovery, self._none_usable, in_fleet=in_fleet)
-        self.policy.bad_versions.withdraw(job.state.recovery.state.withdrawn)
+        self.policy.bad_versions.withdraw(job.state.store.recovery.withdrawn)
         formation = job.machine.hard.formation
         self.policy.bad_versions.trusted = formation is not None and formation.restore.trusted
         self._step_s = 0.0
@@ -60,7 +60,7 @@ class Restores(JobFeature):
 
     def amend_plan(self, plan: RestorePlan) -> RestorePlan:
         """Name a replayed step that is just ahead, so that its loss does not blame the restore."""
-        replayed = self._job.state.recovery.state.replayed_step
+        replayed = self._job.state.store.recovery.replayed_step
         ahead = replayed - (plan.version.step if plan.version is not None else 0)
         if plan.replay_until < 0 and 0 <= ahead < self._job.spec.config.detection.suspect_steps:
             return replace(plan, replay_until=replayed)

@@ -24,10 +24,10 @@ class StateDisk(JobFeature):
         job = self._job
         while True:
             await sleep_aligned(_RETRY_S)
-            job.state.observed.retry()
-            unsaved = self._failing or job.state.recovery.problem
+            job.state.observed.store_changes()
+            unsaved = self._failing or job.state.store.recovery_problem
             if unsaved and not job.state_writes.delay_s:
-                job.state_writes.call(job.state.retry, self.after_store)
+                job.state_writes.call(job.state.store.retry, self.after_store)
 
     def after_store(self, problem: str) -> None:
         """Report a change."""

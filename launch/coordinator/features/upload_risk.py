@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
-
-import msgspec
 
 from ftrain.checkpoint.interval import follows_writes
 from ftrain.checkpoint.protocol.upload_risk import (
@@ -17,20 +12,18 @@ from ftrain.checkpoint.protocol.upload_risk import (
     fits_notice,
     upload_interval_s,
 )
-from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.protocol.messages import CTRL_C, Notice
 from ftrain.comms.timers import sleep_aligned
-from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.checkpoints.save_messages import SaveOrder
 from ftrain.launch.common.run_files.user_requests import USER_STOP
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.save_requests import takes_snapshots
 from ftrain.launch.coordinator.features.uploads import Uploads
+from ftrain.launch.coordinator.state import MACHINES
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.transitions import Phase
 
-MACHINES_FILE = "machines.json"
 _LOOK_S = 1.0
 _STORE_S = 60.0
 # The user is told of a new interval once it differs by this factor.
@@ -43,10 +36,7 @@ class UploadRisk(JobFeature):
     def __init__(self, job: JobContext) -> None:
         super().__init__(job)
         self._config = job.spec.config
-        self._path = job.state.directory / MACHINES_FILE
-        self.machines = Machines()
-        with suppress(OSError, *BAD_INPUT):
-            self.machines = msgspec.json.decode(self._path.read_bytes(), type=Machines)
+        self.machines = job.state.store.read(MACHINES) or Machines()
         # The history comes from the bucket, but the event log stays on its disk.
         same_disk = self.machines.launch in job.log.run_summary.launches
         self.machines = self.machines.after_launch(job.launch, same_disk=same_disk)
@@ -89,7 +79,7 @@ class UploadRisk(JobFeature):
 
     def _store_history(self) -> None:
         self._stored_at_s = self.machines.trained_s
-        self._job.log.files.submit(partial(_store, self._path, self.machines))
+        self._job.state.store.write_later(MACHINES, self.machines)
 
     def _upload_s(self) -> float:
         """The time from a snapshot to its manifest in the bucket; 0 before the first upload."""
@@ -157,9 +147,3 @@ class UploadRisk(JobFeature):
             "the end of a step, so a preemption may lose the steps since the last upload: use a "
             "bucket in the machines' region, or raise checkpoint.remote_streams"
         )
-
-
-def _store(path: Path, machines: Machines) -> None:
-    # A failure loses nothing, because the next attempt writes the whole history.
-    with suppress(OSError):
-        write_atomically(path, msgspec.json.encode(machines))

@@ -33,6 +33,6 @@ class Withdrawals(JobFeature):
         remove = job.features[Publishing].checkpoints.remove_withdrawn
         # In the machine's own queue, the record is stored before the next generation begins.
         job.state_writes.call(
-            partial(job.state.recovery.record, withdrawn=snapshots),
+            partial(job.state.store.record, withdrawn=snapshots),
             lambda _: job.spawn(asyncio.to_thread(remove)),
         )

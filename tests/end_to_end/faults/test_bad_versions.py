@@ -17,7 +17,7 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.launch.coordinator.state import RecoveryStore
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.recovery.injection.job_view import JobView
 
 pytestmark = pytest.mark.end_to_end
@@ -191,7 +191,7 @@ def test_a_snapshot_that_its_rank_withdraws_is_not_restored(tmp_path: Path) -> N
     assert second["restore"]["version"]["step"] == 18
     (withdrawn,) = events(run_dir, "withdrawn")
     assert withdrawn["data"]["step"] == 21
-    state = RecoveryStore(run_dir / "state").state
+    state = StateStore(run_dir / "state").recovery
     assert ([version.step for version in state.withdrawn], state.published) == ([21], (2, 30))
 
 

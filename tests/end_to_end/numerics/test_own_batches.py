@@ -15,7 +15,7 @@ from locations import SCRIPTS
 from s3_server import free_port
 
 from ftrain.launch.cli import main
-from ftrain.launch.coordinator.state import RecoveryStore
+from ftrain.launch.coordinator.state_store import StateStore
 
 JOB = SCRIPTS / "pytorch/own_batches_job.py"
 SKIP, REWIND = "numerics=skip", "numerics=rewind"
@@ -67,7 +67,7 @@ def samples_lost(launch):
 
 
 def stored_skips(launch):
-    return RecoveryStore(launch.run_dir / "state").state.skips
+    return StateStore(launch.run_dir / "state").recovery.skips
 
 
 @pytest.mark.parametrize(

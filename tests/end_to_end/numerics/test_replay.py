@@ -12,7 +12,7 @@ import replay_job as job
 from launching import launched, rows, wait_for
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.launch.coordinator.state import RecoveryStore
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.launch.reporting.diagnosis import report_lines
 from ftrain.launch.reporting.status import DiagnosisStatus
 from ftrain.launch.reporting.summary import RunSummary
@@ -138,7 +138,7 @@ def test_a_bug_that_fails_every_batch_ends_the_job_and_leaves_no_skip(tmp_path):
         assert decisions(launch)[-1] == ("stop", 5)
         assert 'raise ValueError("label out of range")' in launch.shown
         assert saved_step(launch) == 3
-        assert not RecoveryStore(launch.run_dir / "state").state.skips
+        assert not StateStore(launch.run_dir / "state").recovery.skips
 
 
 @pytest.mark.end_to_end

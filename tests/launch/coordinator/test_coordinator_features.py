@@ -93,8 +93,8 @@ class Job:
         self.log = mock.Mock(summary=RunSummary().enter_launch("1", 0.0))
         self.log.steps = OwnSteps(StepNumbers())
         self.log.announce_last = mock.AsyncMock()
-        self.state = mock.Mock(directory=tmp_path)
-        self.state.recovery.state = RecoveryState()
+        self.state = mock.Mock(store=mock.Mock(directory=tmp_path))
+        self.state.store.recovery = RecoveryState()
         self.directories = mock.Mock(emptied=[], end_text=mock.AsyncMock(return_value=""))
         self.directories.store.rescued = False
         self.features, self.tasks = Neighbours(), []
@@ -250,7 +250,7 @@ def test_no_generation_starts_after_a_directory_is_lost(job):
 
 @pytest.mark.parametrize(("replayed", "until"), [(19, -1), (20, 20), (21, 21), (10**6, -1)])
 def test_a_replayed_step_just_ahead_does_not_blame_the_restore(job, replayed, until):
-    job.state.recovery.state = RecoveryState(replayed_step=replayed)
+    job.state.store.recovery = RecoveryState(replayed_step=replayed)
     assert Restores(job).amend_plan(RestorePlan("durable", VERSION)).replay_until == until
 
 
@@ -322,7 +322,7 @@ def test_a_withdrawal_is_stored_once_in_the_machines_queue(job):
     withdrawals.on_report(replace(REPORT, withdrawn=(VERSION,)))
     job.state_writes.call.assert_called_once()
     job.state_writes.call.call_args.args[0]()
-    job.state.recovery.record.assert_called_once_with(withdrawn=[VERSION])
+    job.state.store.record.assert_called_once_with(withdrawn=[VERSION])
 
 
 def test_a_rescue_directorys_generations_are_not_recorded_in_the_object_store(job):

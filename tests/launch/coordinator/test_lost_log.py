@@ -27,8 +27,9 @@ from ftrain.launch.coordinator.features.restores import Restores
 from ftrain.launch.coordinator.features.time_limit import TimeLimit
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.job_coordinator import Coordinator
+from ftrain.launch.coordinator.observation_tracker import ObservationTracker
 from ftrain.launch.coordinator.observations import Observations
-from ftrain.launch.coordinator.state import ObservationStore
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.recovery.protocol.lapses import Lapse, Tier
 
 GB = 10**9
@@ -216,7 +217,7 @@ def hear(store, notice):
 
 def test_a_burst_of_events_is_one_write_and_a_round_of_parity_is_none(tmp_path):
     writes = Writes()
-    store = ObservationStore(tmp_path, Observations("1"), writes)
+    store = ObservationTracker(StateStore(tmp_path, writes), Observations("1"))
     parity = {"node": 0, "version": VersionId(1, 1), "nbytes": 1, "fetched_bytes": 1}
     hear(store, Notice("parity", "", parity | {"seconds": 0.3}))
     assert not writes
@@ -224,26 +225,28 @@ def test_a_burst_of_events_is_one_write_and_a_round_of_parity_is_none(tmp_path):
         hear(store, notice)
     assert len(writes) == 1
     writes.run()
-    assert ObservationStore(tmp_path, Observations("1"), writes).current == store.current
+    assert (
+        ObservationTracker(StateStore(tmp_path, writes), Observations("1")).current == store.current
+    )
     assert not writes
 
 
 def test_a_failed_write_is_repeated(tmp_path):
     writes, folder = Writes(), tmp_path / "state"
-    store = ObservationStore(folder, Observations("1"), writes)
+    store = ObservationTracker(StateStore(folder, writes), Observations("1"))
     hear(store, AUDIT)
     writes.run()
     folder.mkdir()
-    store.retry()
+    store.store_changes()
     writes.run()
-    assert ObservationStore(folder, Observations("1"), writes).current.audits_ended
+    assert ObservationTracker(StateStore(folder, writes), Observations("1")).current.audits_ended
 
 
 @pytest.mark.parametrize("content", ["", '{"launch": "1", "lap', "[]", '{"launch": "1", "new": 1}'])
 def test_the_log_stands_in_for_a_damaged_file_or_a_missing_field(tmp_path, content):
     (tmp_path / "observations.json").write_text(content)
     logged = Observations("1", audits_ended=True, first_step=7, snapshot_bytes={0: GB})
-    assert ObservationStore(tmp_path, logged, Writes()).current == logged
+    assert ObservationTracker(StateStore(tmp_path, Writes()), logged).current == logged
 
 
 def test_the_supervisors_last_upload_is_newer_than_the_stored_one():

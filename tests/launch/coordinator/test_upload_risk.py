@@ -19,6 +19,7 @@ from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
 from ftrain.launch.coordinator.features.upload_risk import UploadRisk
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.observations import Observations
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.recovery.protocol.membership.effects import EndJob
 
 HOUR = 3600
@@ -31,6 +32,7 @@ def job_with_bucket(tmp_path, *settings, direct=False):
     job.state.observed.current = Observations()
     job.log.run_summary.launches = {}
     job.log.files.submit = lambda write: write()
+    job.state.store = StateStore(tmp_path, job.log.files)
     job.features[JobInterval] = JobInterval(job.spec.config.checkpoint, job.log.summary, print)
     job.features[Uploads].copies = None if direct else mock.Mock()
     job.features[Uploads].owner = ""

@@ -15,7 +15,8 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.run_files import events
-from ftrain.launch.coordinator.features.failure_rate import HISTORY_FILE, JobFailureRate
+from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
+from ftrain.launch.coordinator.state import FAILURE_HISTORY
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory, published_mtbf_s
 from ftrain.recovery.protocol.membership.effects import EndJob
@@ -171,7 +172,7 @@ def test_a_launch_knows_whether_the_last_one_that_trained_has_ended_unsaved(tmp_
 
 def test_the_history_of_an_earlier_release_is_continued(tmp_path):
     stored = '{"trained_node_s":72000,"failures":{"count":4,"newest_node_s":7200}}'
-    (tmp_path / HISTORY_FILE).write_text(stored)
+    (tmp_path / FAILURE_HISTORY.name).write_text(stored)
     run = Run(tmp_path, gpus=8)
     assert run.wait(0) == pytest.approx((10 * HOUR / 3, published_mtbf_s(8)))
     assert not run.rate.follows_unsaved_launch
@@ -294,7 +295,7 @@ def test_a_job_of_more_nodes_is_expected_to_fail_more_often():
     "content", [b"", b"\xff", b"[]", b'{"failures":{"count":-1}}', b'{"trained_node_s":-5}']
 )
 def test_a_damaged_history_protects_like_a_new_one(tmp_path, content):
-    (tmp_path / HISTORY_FILE).write_bytes(content)
+    (tmp_path / FAILURE_HISTORY.name).write_bytes(content)
     assert Run(tmp_path).wait(0) == (1, 1)
 
 

@@ -18,7 +18,8 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
-from ftrain.launch.coordinator.state import StepDownStore
+from ftrain.launch.coordinator.state import STEP_DOWN
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.launch.coordinator.steering import usable_near_limit, usable_step_down
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
@@ -198,8 +199,8 @@ def test_a_running_job_steps_down_if_the_node_that_it_has_lost_was_near(near_nod
 
 
 def test_a_stored_step_down_obeys_new_settings(tmp_path):
-    StepDownStore(tmp_path).save(known := StepDown(NONE, 1000, 2))
-    stored = StepDownStore(tmp_path).stored
+    StateStore(tmp_path).write(STEP_DOWN, known := StepDown(NONE, 1000, 2))
+    stored = StateStore(tmp_path).read(STEP_DOWN)
     assert usable_step_down(stored, FtrainConfig()) == known
     off = FtrainConfig(checkpoint=CheckpointConfig(enabled=False))
     assert usable_step_down(stored, off).level is NO_PARITY
@@ -207,7 +208,7 @@ def test_a_stored_step_down_obeys_new_settings(tmp_path):
     assert usable_step_down(replace(known, level=LEAN), never) is None
     nodes = NearLimit(0, 1, replace(known, level=LEAN)), NearLimit(1, 1, known)
     assert usable_near_limit(nodes, never) == nodes[1:]
-    StepDownStore(tmp_path).save(None)
+    StateStore(tmp_path).write(STEP_DOWN, None)
     assert list(tmp_path.iterdir()) == []
 
 

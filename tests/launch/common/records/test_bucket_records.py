@@ -22,7 +22,7 @@ from ftrain.launch.common.object_store.prefix_lease import PrefixLease
 from ftrain.launch.common.object_store.remote_copies import fetch_newest, store_client
 from ftrain.launch.common.records.bucket import BucketRecords
 from ftrain.launch.common.records.files import PACKED_BYTES_MAX, FileCopy
-from ftrain.launch.coordinator.state import RecoveryStore
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.runtime.extensions.experiment.outputs import Output, Outputs
 from ftrain.runtime.extensions.experiment.records import (
     Identity,
@@ -134,7 +134,7 @@ def test_the_later_write_wins_and_what_the_user_deletes_stays_deleted(old, new):
 def test_a_run_has_finished_only_once_its_last_checkpoint_is_there(old, new, tmp_path):
     save(old.store, 1, 5)
     old.copy_checkpoints()
-    RecoveryStore(old.path / "state").record(published=save(old.store, 1, 9).key)
+    StateStore(old.path / "state").record(published=save(old.store, 1, 9).key)
     done = Record(identity=Identity(), last_step=9, ended=True, returned=True, token=HEX)
     write_trainers(old.store.directory, [done])
     finished, stopped = f"checkpoints/{HEX}.ended", f"checkpoints/{HEX[::-1]}.ended"
@@ -155,7 +155,7 @@ def test_a_run_has_finished_only_once_its_last_checkpoint_is_there(old, new, tmp
 
 def test_a_withdrawn_checkpoint_is_not_downloaded_and_a_rollback_resets_the_trackers(old, new):
     old.store.pin(save(old.store, 1, 5).key)
-    RecoveryStore(old.path / "state").record(withdrawn=[save(old.store, 1, 9).version])
+    StateStore(old.path / "state").record(withdrawn=[save(old.store, 1, 9).version])
     assert old.copy_checkpoints() == [9, 5]
     old.write(LOGGED, '{"newest": {"loss": [19, 1]}}')
     old.upload()

@@ -1,0 +1,75 @@
+"""Keeps the coordinator's observations up to date with the events that it logs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from ftrain.launch.common.run_files.events import EVENT_TYPES, parse_event
+from ftrain.launch.coordinator.observations import OBSERVED_EVENTS, Observations
+from ftrain.launch.coordinator.state import OBSERVATIONS
+from ftrain.launch.coordinator.state_store import StateStore
+
+_OBSERVED_KINDS = frozenset(
+    kind for kind, event_type in EVENT_TYPES.items() if event_type in OBSERVED_EVENTS
+)
+# Every round of parity takes another time, and a smaller change than this is not worth a write.
+_PARITY_CHANGE_S = 1.0
+
+
+class ObservationTracker:
+    """Holds the ``current`` observations, and decides when they are worth storing.
+
+    ``logged`` is what the event log says about this launch.  It stands in for a file that is
+    damaged, or missing as in a run of an earlier release.
+    """
+
+    def __init__(self, store: StateStore, logged: Observations) -> None:
+        self._store = store
+        stored = store.read(OBSERVATIONS)
+
+        # The event loop replaces this value, and the features read it.
+        self.current = stored.completed_by(logged) if stored else logged
+
+        # The file follows in the background.  At most one write waits in the queue, and it takes
+        # the newest value when it runs, so a burst of events causes one write.
+        self._stored = stored or Observations(logged.launch)
+        self._is_write_queued = False
+        self.store_changes()
+
+    def hear(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Applies an event that is being logged.  Only the event loop logs the observed kinds."""
+        if kind in _OBSERVED_KINDS:
+            line = {**fields, "kind": kind, "wall_s": time.time()}
+            event = parse_event(msgspec.to_builtins(line, enc_hook=str))
+            self.current = self.current.after(event)
+            self.store_changes()
+
+    def count_troubles(self, counts: Mapping[str, int]) -> None:
+        """Replaces the counts of the signs of trouble."""
+        self.current = replace(self.current, troubles=dict(counts))
+        self.store_changes()
+
+    def store_changes(self) -> None:
+        """Queues a write if the file is out of date, as it also is after a failed write."""
+        if not self._is_write_queued and self._is_file_outdated():
+            self._is_write_queued = True
+            self._store.queue.submit(self._write_newest)
+
+    def _is_file_outdated(self) -> bool:
+        stored = self._stored
+        if abs(self.current.parity_s - stored.parity_s) >= _PARITY_CHANGE_S:
+            return True
+        return replace(self.current, parity_s=stored.parity_s) != stored
+
+    def _write_newest(self) -> None:
+        # The flag is cleared first, so that a change during this write queues another one.
+        self._is_write_queued = False
+        newest = self.current
+        problem = self._store.write(OBSERVATIONS, newest)
+        if not problem:
+            self._stored = newest
