@@ -38,7 +38,7 @@ from ftrain.runtime.script.frames import callers, function_name
 from ftrain.runtime.script.loop import LoopExits, Place, function_of, loop_head
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.data.notices import stream_notice
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units

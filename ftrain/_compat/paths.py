@@ -279,7 +279,19 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.script.imports": ("_compat.scanning",),
     "runtime.script.objects": ("runtime.script.modules",),
     "runtime.state": ("runtime.state.training_state",),
-    "runtime.state.data": ("runtime.state.data.position",),
+    "runtime.state.data": (
+        "runtime.state.data.position",
+        "runtime.state.data.loader_position",
+        "runtime.state.data.stream_positions",
+        "runtime.state.data.opening",
+        "runtime.state.training_state",
+    ),
+    "runtime.state.data.position": (
+        "runtime.state.data.loader_position",
+        "runtime.state.data.stream_positions",
+        "runtime.state.data.opening",
+        "runtime.state.training_state",
+    ),
     "runtime.state.schedules": ("runtime.state.schedules.curves",),
     "runtime.state.summaries": (
         "runtime.script.objects",

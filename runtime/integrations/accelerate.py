@@ -65,10 +65,10 @@ def open_prepared(
 
 
 class _PreparedPosition(WrappedPosition):
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, data: Any, *arguments: Any) -> None:
+        collective = _is_instance(data, "data_loader", "DataLoaderDispatcher")
+        super().__init__(data, *arguments, collective=collective)
         self.prefetches = True
-        self.collective = _is_instance(self.data, "data_loader", "DataLoaderDispatcher")
         # They hold neither the order of later epochs nor, at an epoch's end, the prefetched batch.
         self._parts.ignore_loader_states()
 
@@ -88,7 +88,7 @@ class _PreparedPosition(WrappedPosition):
     def _open(self) -> None:
         data = self.data
         # Done before the epoch is recorded, so that a replay needs no collective.
-        if self._saved is None and getattr(data, "rng_types", None) is not None:
+        if self._to_replay is None and getattr(data, "rng_types", None) is not None:
             synchronize = sys.modules["accelerate.data_loader"].synchronize_rng_states
             synchronize(data.rng_types, data.synchronized_generator)
         if self.epoch and has_state(data):  # the iterator that prepare() made is epoch 0's

@@ -15,14 +15,11 @@ from typing import Any
 
 import torch
 
+from ftrain.runtime.state.data.loader_position import LoaderPosition, follows_its_sampler
 from ftrain.runtime.state.data.parts import has_state
-from ftrain.runtime.state.data.position import (
-    DataPosition,
-    LoaderPosition,
-    StatefulPosition,
-    follows_its_sampler,
-)
+from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.sampling import Stretch
+from ftrain.runtime.state.data.stream_positions import StatefulPosition
 from ftrain.runtime.state.random_state import set_random_state
 
 _KEY = "fabric_passes"
@@ -53,7 +50,7 @@ class _InWrapper(DataPosition):
 
     def _from_wrapper(self, state: dict[str, Any]) -> dict[str, Any]:
         """Version 0.1.0 iterated the wrapper, and counted its batches instead of samples."""
-        dealt, size = state["dealt"], self._fresh().batch
+        dealt, size = state["dealt"], self.resharder.fresh(self.epoch).batch
         samples = {"batch": size, **{key: dealt[key] * size for key in ("start", "consumed")}}
         return {**state, "dealt": dealt | samples}
 
@@ -75,7 +72,8 @@ class _InWrapper(DataPosition):
             sampler.set_epoch(self._earlier_passes() + self.epoch)
 
     def _open(self) -> None:
-        if self._wrapper._num_iter_calls != self._expected and self._samplers and not self._rank:
+        iterated_by_script = self._wrapper._num_iter_calls != self._expected
+        if iterated_by_script and self._samplers and not self.resharder.rank:
             warnings.warn(
                 "the script iterates its training loader outside the Session's steps. Fabric would "
                 "count that as an epoch and ftrain does not, so samples are shuffled differently "
@@ -92,10 +90,6 @@ class _InWrapper(DataPosition):
 
 
 class _SamplerPosition(_InWrapper, LoaderPosition):
-    @property
-    def rewindable(self) -> bool:
-        return True
-
     def _from_wrapper(self, state: dict[str, Any]) -> dict[str, Any]:
         """Convert 0.1.0's state.  It lacks the order, which follows from how the epoch began."""
         state, parts = super()._from_wrapper(state), self._parts
@@ -111,7 +105,9 @@ class _SamplerPosition(_InWrapper, LoaderPosition):
                     torch.empty((), dtype=torch.int64).random_(generator=self.loader.generator)
                 began = began | {"random": parts.random()}
             self._set_sampler_epoch()
-            stretch = replace(Stretch.of(state["dealt"]), order=self._fresh().order)
+            stretch = replace(
+                Stretch.of(state["dealt"]), order=self.resharder.fresh(self.epoch).order
+            )
         dealt = state["dealt"] | stretch.record()
         return {**state, "began": began, "recorded": None, "dealt": dealt, "old_epoch": False}
 

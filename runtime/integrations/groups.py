@@ -19,7 +19,7 @@ from ftrain.comms.fleet.state_snapshot import Snapshot
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.extensions.replicas.diloco.fragments import WholeShard
-from ftrain.runtime.state.data.position import follows_its_sampler
+from ftrain.runtime.state.data.loader_position import follows_its_sampler
 from ftrain.runtime.state.data.sampling import ResumableSampler
 from ftrain.runtime.state.tensors.tensor_parts import parts_of
 from ftrain.runtime.step.lifecycle import StepLifecycle

@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import chain
 from math import inf
 from operator import call
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 
@@ -23,7 +23,6 @@ from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.state.data.position import Stateful
 from ftrain.runtime.state.loading.owner import Owner
 from ftrain.runtime.state.models.description import describe
 from ftrain.runtime.state.models.modules import Modules, current_name, plain_name, same, values_in
@@ -68,6 +67,15 @@ from ftrain.runtime.state.tensors.tensor_parts import (
 
 _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
 _STATE_WITNESSES = 12  # from each end of the optimizer state
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object that can return its state and load it again."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any]) -> Any: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,10 +4,19 @@ Read ``position.py`` first.  A run records how each epoch began, and a resumed r
 up to the last consumed batch.  After a change in the number of ranks, ``resize.py`` first rewrites
 each rank's saved position.
 
+The kinds of position:
+
+- ``position.py``: ``DataPosition``, which counts epochs and batches in any iterable.
+- ``loader_position.py``: the position in a map-style DataLoader.
+- ``stream_positions.py``: the positions in an iterator and in data with a cursor of its own.
+- ``wrapped.py``: the position inside a framework's own iterator.
+- ``opening.py``: chooses the kind for a Session's data.
+
 Resuming:
 
-- ``position.py``: ``DataPosition``, and its kinds for iterators, loaders and stateful objects.
-- ``wrapped.py``: the position inside a framework's own iterator.
+- ``saved_position.py``: the entries of a saved position, and its edits before a replay.
+- ``old_epoch.py``: finishes an epoch that version 0.1.0 began, by that version's rules.
+- ``loader_generators.py``: seeds the generators of a loader and its samplers for each epoch.
 - ``parts.py``: finds the loaders, samplers and datasets that make up the data, and their state.
 - ``sampling.py``: which samples of an epoch this rank draws from one of torch's samplers.
 - ``replay.py``: records an iterator over a sampler or stream, so that a restart can rebuild it.
@@ -28,6 +37,8 @@ Batches that can't be loaded:
 
 Resizing:
 
+- ``resharding.py``: ``Resharder``, which continues an epoch under another world or batch size.
+- ``loader_resharding.py``: the resharder for a map-style DataLoader, also over replica groups.
 - ``resize.py``: compares the new ranks' data with the old ranks' saved states.
 - ``shard_split.py``: finds out how the script has split a map-style dataset by rank.
 - ``remainder.py``: continues the epoch over such a dataset, without the samples already used.
@@ -44,7 +55,3 @@ Telling the user:
 - ``dataset_watch.py``: reports changed data at a resume, or starts the data again.
 - ``notices.py``, ``repeats.py``: warnings about slow or inexact resumes, and repeated samples.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -23,7 +23,7 @@ class DatasetWatch:
     def __init__(self, position: DataPosition, objects: Mapping[str, Any], stage: int) -> None:
         self._position, self._stage = position, stage
         self._summary = summarize(position.data)
-        if (source := position.shard_source) is not None:
+        if (source := position.resharder.shard_source) is not None:
             self._summary |= describe_shard(source, listed=source is position.data)
         self._seed = position.seed
         parts = DataParts(position.data).parts.values() if stage else ()

@@ -90,7 +90,7 @@ def _offer(
     resize: Resize, position: DataPosition, small: Mapping[str, Any], summary: Mapping[str, Any]
 ) -> dict[str, Any] | None:
     """What this rank knows of itself and of some old ranks; None: there is nothing to examine."""
-    if position.data is None or not position.examines_resize:
+    if position.data is None or not position.resharder.examines_resize:
         return None
     if not may_be_split(small) or not all(resize.saved):
         return None
@@ -98,12 +98,12 @@ def _offer(
     with position.rehearsing(state) as layout:
         if _shards(layout, resize.world_size):
             return None
-    split = position.split
+    split = position.resharder.split
     new = {
         "dataset": summary,
-        "known_order": position.has_local_order(layout),
+        "known_order": position.resharder.has_local_order(layout),
         "continues_split": split is not None and split.continues(state.get("split")),
-        "rereads": position.can_reread(layout) and not state["dealt"]["order"],
+        "rereads": position.resharder.can_reread(layout) and not state["dealt"]["order"],
     }
     return {"new": new, "old": [_old_rank(one) for one in resize.saved if one]}
 
@@ -127,7 +127,7 @@ def _split_stream(
     old: Sequence[Mapping[str, Any]], position: DataPosition, state: Mapping[str, Any]
 ) -> tuple[dict[str, Any], str]:
     """Spare a stream from ``split_dataset_by_node`` the fast-forward, if its cursors are known."""
-    cursors, omitted = [one["cursors"] for one in old], position.omitted_by_cursors
+    cursors, omitted = [one["cursors"] for one in old], position.resharder.omitted_by_cursors
     if not all(cursors) or (omitted and state["index"] <= replay.RELOADED_MAX):
         return {}, ""
     notice = omitted and f"samples of this epoch are left out, as at each restart: {omitted}"
@@ -145,7 +145,7 @@ def _other_order(
     with position.rehearsing(state) as now:
         if before.world == now.world:
             return {}, ""
-        reader = position.reader(before)
+        reader = position.resharder.reader(before)
         turn = turn_size(resize, reader, before, consumed, [one["digest"] for one in old])
     step = now.world * now.batch
     if turn:

@@ -77,7 +77,7 @@ class Shards:
         if kept and len(old.keys) != len(new.keys):
             return {}, self._own_datasets(used) if state["index"] else "", ""
         shard = new.shard_of[rank]
-        strided = self._strided(shard, gather, position.shard_source)
+        strided = self._strided(shard, gather, position.resharder.shard_source)
         change = self._change()
         not_found = self._probed and strided is None and not kept
         if not state["index"]:

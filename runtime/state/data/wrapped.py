@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
@@ -21,11 +21,13 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSa
 
 from ftrain.runtime.state.data.dataset_summary import size_of
 from ftrain.runtime.state.data.failed_batches import FailedBatch, watched
-from ftrain.runtime.state.data.libraries.huggingface_split import split_stream
+from ftrain.runtime.state.data.libraries.huggingface_split import SplitStream, split_stream
+from ftrain.runtime.state.data.loader_position import follows_its_sampler
 from ftrain.runtime.state.data.parts import DataParts, Encoded, has_state
-from ftrain.runtime.state.data.position import DataPosition, follows_its_sampler
+from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.repeats import repeat_notice
 from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator
+from ftrain.runtime.state.data.resharding import Progress, Resharder
 from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
 from ftrain.runtime.state.data.shard_split import is_split_again
 from ftrain.runtime.state.data.shuffle_order import ShuffleOrder
@@ -46,41 +48,67 @@ class WrappedPosition(DataPosition):
     """Position in ``data``, which yields one batch for each batch of ``loader``.
 
     ``loader`` is None if no single one matches so.  ``batch_size`` is per rank, and 1 if unknown.
+    ``collective``: all ranks must replay in the same way.
     """
 
-    examines_resize = False  # a trainer loads its position late, when the ranks no longer meet
+    resharder: WrappedResharder
 
     def __init__(
-        self, data: Any, loader: Any, seed: int | None, rank: int, world_size: int, batch_size: int
+        self,
+        data: Any,
+        loader: Any,
+        seed: int | None,
+        rank: int,
+        world_size: int,
+        batch_size: int,
+        *,
+        collective: bool = False,
     ) -> None:
+        # These come first because the base class needs them for ``_new_resharder``.  ``_loader`` is
+        # the given loader only if its position is that of its sampler.
+        self._batch_size = batch_size
+        self._given_loader = loader
+        self._loader = loader if follows_its_sampler(loader) and not has_state(loader) else None
+        self._order = None if self._loader is None else ShuffleOrder.of(samplers_of(loader)[-1])
+        self.collective = collective
         super().__init__(data, seed, rank, world_size, os.getpid())
         self.sets_epoch = True  # False: the framework calls set_epoch
         self.prefetches = False  # then the data's own cursor is ahead of the position
-        self.collective = False  # all ranks must then replay in the same way
-        self.split = split_stream(loader, world_size)
-        self._split_record = self.split and self.split.fresh
         self._saved_world = world_size
-        self._batch_size = batch_size
-        self._loader = loader if follows_its_sampler(loader) and not has_state(loader) else None
         self._sampler: ResumableSampler | None = None
         if self._loader is not None:
             self._slot = "sampler" if loader.batch_sampler is None else "batch_sampler"
             inner = getattr(loader, self._slot)
             self._sampler = ResumableSampler(inner, self.seed, self._slot != "sampler")
-        self._order = None if self._loader is None else ShuffleOrder.of(samplers_of(loader)[-1])
         self._gap = 0  # sampler entries after the first that the next iterator leaves out
         # The framework may change samplers between iter() and the first next().
         self._at_first_draw: Encoded | None = None
-        self._in_process = [one for one in self._in_process if one is not self._loader]
+        self._in_process_loaders = [
+            one for one in self._in_process_loaders if one is not self._loader
+        ]
         # A subclass's own __iter__ may work on the batches.
         self._defers = getattr(type(self._loader), "__iter__", None) is DataLoader.__iter__
         self._failed: FailedBatch | None = None  # the batch at the position, once it is drawn
         self._passed: list[int] = []  # the failed batches of this epoch that were left out
 
+    def _new_resharder(self, workers: Sequence[Workers]) -> WrappedResharder:
+        return WrappedResharder(
+            self.data,
+            self._parts,
+            workers,
+            self._rank,
+            self._world_size,
+            split=split_stream(self._given_loader, self._world_size),
+            loader=self._loader,
+            order=self._order,
+            batch_size=self._batch_size,
+            collective=self.collective,
+        )
+
     @property
     def exhausted(self) -> bool:
         """Whether the epoch's iterator has ended."""
-        return self._exhausted
+        return self._reached_end
 
     @property
     def rewindable_by_replay(self) -> bool:
@@ -94,29 +122,27 @@ class WrappedPosition(DataPosition):
     def regroup(self, seeds: Mapping[str, int]) -> None:
         """See :meth:`DataPosition.regroup`."""
         super().regroup(seeds)
-        if self._order is None or self._drawing["in_turn"]:
+        if self._order is None or self.resharder.drawing["in_turn"]:
             return
         # Each rank shuffles for itself, and must not repeat another's order.
         if self._new_order_seed(samplers_of(self._loader)[-1], seeds) is not None:
             self._order.state = b""
 
-    def _loader_of_unknown_order(self) -> Any:
-        return None if _has_one_order(self._loader, self._world_size) else self._loader
-
     def state(self) -> dict[str, Any]:
         """See :meth:`DataPosition.state`."""
         state = super().state()
-        state["drawing"] = self._drawing
+        state["drawing"] = self.resharder.drawing
         if self._passed:
             state["passed"] = self._passed.copy()
         if self._order is not None:
             state["shuffle_order"] = self._order.state
-        if self._saved is None and self._began is not None:
+        if self._to_replay is None and self._epoch_start is not None:
             state["first_draw"] = self._at_first_draw
             if self._at_first_draw is None:
                 state["attributes"] = self._parts.attributes()
             # Workers that start with the epoch get their seed from the replay.
-            state["workers"] = {name: state["workers"][name] for name in self._began["running"]}
+            running = self._epoch_start["running"]
+            state["workers"] = {name: state["workers"][name] for name in running}
         return state
 
     def load(self, state: dict[str, Any]) -> None:
@@ -130,7 +156,7 @@ class WrappedPosition(DataPosition):
         if self._order is not None:
             self._order.state = state.get("shuffle_order", b"")
         super().load(state)
-        saved = self._saved
+        saved = self._to_replay
         if saved and saved.get("recorded") and saved["place"] != self._place:
             own = saved["first_draw"] = self._parts.attributes()  # such as the sampler's epoch
             saved["began"]["attributes"] = saved["recorded"]["start"]["attributes"] = own
@@ -186,7 +212,7 @@ class WrappedPosition(DataPosition):
 
         A replay raises the error of a batch that was loaded before, since it can't be exact.
         """
-        index = self._stretch.since + number
+        index = self.resharder.stretch.since + number
         if index < self.index and index in self._passed:  # even if it has been repaired
             return None
         if not isinstance(batch, FailedBatch):
@@ -199,10 +225,10 @@ class WrappedPosition(DataPosition):
             batch.reraise()
         return None
 
-    def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
+    def _new_iterator(self, saved: dict[str, Any]) -> Iterator[Any]:
         self._at_first_draw, self._gap = saved.get("first_draw"), 0
         if self._may_skip() and not saved.get("recorded"):  # after adopt(), in mid-epoch
-            self._gap = max(0, self.index - self._stretch.since - _RELOADED)
+            self._gap = max(0, self.index - self.resharder.stretch.since - _RELOADED)
         return self._replay(_Replay(self, self._parts, self._may_skip()), saved)
 
     def _known_length(self) -> int:
@@ -212,12 +238,14 @@ class WrappedPosition(DataPosition):
         return self._sampler is not None and not self._parts.stateful
 
     def _resharded_at(self) -> int:
-        stretch = self._stretch
-        return stretch.start // (stretch.world * stretch.batch) if self._rest is None else 0
+        if self.resharder.rest is not None:
+            return 0
+        stretch = self.resharder.stretch
+        return stretch.start // (stretch.world * stretch.batch)
 
     def _iterate(self) -> Iterator[Any]:
         entries = partial(self._entries, self._resharded_at(), self._gap)
-        if self._rest is not None:
+        if self.resharder.rest is not None:
             self._drop_workers()  # persistent ones have the script's stream
         with self._intercepting(entries):
             iterator = iter(self.data)
@@ -241,10 +269,10 @@ class WrappedPosition(DataPosition):
     def _entries(self, start: int, gap: int) -> Iterator[Any]:
         assert self._sampler is not None
         # On more ranks the entries' numbers go back, and their seeds must not come again.
-        resized_at = [self._stretch.since] if self._stretch.since else []
+        resized_at = [self.resharder.stretch.since] if self.resharder.stretch.since else []
         seed = mix(self.seed, self._rank, self.epoch, *resized_at) if self._workers else None
         entries = iter(self._sampler.inner)
-        if self._order is not None and self._order.state and self._stretch.since > 0:
+        if self._order is not None and self._order.state and self.resharder.stretch.since > 0:
             entries = self._order.repeated(entries)
         elif self._order is not None:
             entries = self._order.recorded(entries)
@@ -254,8 +282,8 @@ class WrappedPosition(DataPosition):
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
         """An iterator that the loader creates in the block gets its indices from ``entries``."""
         loader, sampler = self._loader, self._sampler
-        if self.split is not None and self._rest is not None:
-            with replaced(self.split.loader, dataset=self._rest):
+        if self.resharder.split is not None and self.resharder.rest is not None:
+            with replaced(self.resharder.split.loader, dataset=self.resharder.rest):
                 yield
             return
         if loader is None or sampler is None:
@@ -284,23 +312,71 @@ class WrappedPosition(DataPosition):
         if self.sets_epoch:
             super()._set_epoch()
 
-    def _fresh(self) -> Stretch:
-        return Stretch(self._world_size, self._batch_size)
+    def is_split_again(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+        """Whether two summaries of the dataset differ because the script splits it by rank."""
+        before, after = saved.get("samples", 0), now.get("samples", 0)
+        return is_split_again(before, self._saved_world, after, self._world_size)
 
-    def _resume(self, before: Stretch, consumed: int) -> Stretch:
-        now = self._fresh()
+
+class WrappedResharder(Resharder):
+    """The resharder for a framework's iterator, which is continued at a whole step.
+
+    Args:
+        split: the stream behind ``data``, if the script splits it by rank.
+        loader: the map-style loader behind ``data``, if its position is that of its sampler.
+        order: the recorded order of that loader's RandomSampler, if it has one.
+        batch_size, collective: see :class:`WrappedPosition`.
+    """
+
+    # A trainer loads its position late, when the ranks no longer meet.
+    examines_resize = False
+
+    def __init__(
+        self,
+        data: Any,
+        parts: DataParts,
+        workers: Sequence[Workers],
+        rank: int,
+        world_size: int,
+        *,
+        split: SplitStream | None,
+        loader: Any,
+        order: ShuffleOrder | None,
+        batch_size: int,
+        collective: bool,
+    ) -> None:
+        super().__init__(data, parts, workers, rank, world_size)
+        self.split = split
+        self._split_record = split and split.fresh
+        self._loader = loader
+        self._order = order
+        self._batch_size = batch_size
+        self._collective = collective
+
+    def fresh(self, epoch: int) -> Stretch:
+        """See :meth:`Resharder.fresh`."""
+        return Stretch(self.world_size, self._batch_size)
+
+    def loader_of_unknown_order(self) -> Any:
+        """See :meth:`Resharder.loader_of_unknown_order`."""
+        return None if _has_one_order(self._loader, self.world_size) else self._loader
+
+    def _reshard(self, progress: Progress) -> Stretch:
+        before = progress.stretch
+        consumed = progress.consumed
+        now = self.fresh(progress.epoch)
         if before.same_layout(now):
             return before
-        own = self._drawing
+        own = self.drawing
         # Earlier releases did not save it, and a single rank does not show how several have drawn.
-        shown = before.world == 1 or now.world > 1 or self.collective
-        then = (self._saved or {}).get("drawing", own | {"in_turn": own["in_turn"] and shown})
+        shown = before.world == 1 or now.world > 1 or self._collective
+        then = progress.state.get("drawing", own | {"in_turn": own["in_turn"] and shown})
         samples = 1  # for each one that is counted
         if own["stream_batch"] and own["stream_batch"] == then["stream_batch"]:
             # A framework may not tell a stream's batch size, so whole batches are counted.
             consumed = consumed // before.batch * now.batch
             samples = own["stream_batch"] / now.batch
-        step = now.world * now.batch * self.multiple
+        step = now.world * now.batch * progress.multiple
         layouts = before.told_from(now)
         used = round(consumed * samples)
         split_again = is_split_again(then["samples"], before.world, own["samples"], now.world)
@@ -313,36 +389,31 @@ class WrappedPosition(DataPosition):
             cause = f"ftrain can't tell how the data is split by rank, and {layouts}"
             if used:
                 self._notify(repeat_notice(used, f"it starts again, because {cause}", bound=True))
-            return replace(now, since=self.index)
+            return replace(now, since=progress.index)
         else:
             self._warn(
                 f"up to {used} of them, since ftrain can't tell which ones the ranks have used. It "
                 f"continues at the nearest whole step, because {layouts}"
             )
-        return before.after(now, self.index, consumed, step)
+        return before.after(now, progress.index, consumed, step)
 
     @cached_property
-    def _drawing(self) -> dict[str, Any]:
+    def drawing(self) -> dict[str, Any]:
         """Whether the ranks take turns in an order that does not depend on them, the length of a
         map-style dataset, and the batch size of a stream."""
         loaders = [one for one in self._parts.parts.values() if isinstance(one, DataLoader)]
         if not loaders or not isinstance(dataset := loaders[0].dataset, IterableDataset):
-            in_turn = _has_one_order(self._loader, self._world_size)
+            in_turn = _has_one_order(self._loader, self.world_size)
             shuffles = in_turn and type(samplers_of(self._loader)[-1]) is RandomSampler
             in_turn = in_turn and (self._order is not None or not shuffles)
             samples = sum(size_of(one.dataset) or 0 for one in loaders[:1])
             return {"in_turn": in_turn, "shuffles": shuffles, "samples": samples, "stream_batch": 0}
         # Accelerate reads a stream on rank 0, or has each rank keep its batches of the whole.
-        shared = self._world_size == 1 or type(dataset).__name__ == "IterableDatasetShard"
-        in_turn = self.collective or (shared and not self._workers)
-        splits = any(getattr(one, "split_batches", False) for one in (self.data, dataset))
+        shared = self.world_size == 1 or type(dataset).__name__ == "IterableDatasetShard"
+        in_turn = self._collective or (shared and not self._workers)
+        splits = any(getattr(one, "split_batches", False) for one in (self._data, dataset))
         batch = loaders[0].batch_size or 1
         return {"in_turn": in_turn and not splits, "samples": 0, "stream_batch": batch}
-
-    def is_split_again(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-        """Whether two summaries of the dataset differ because the script splits it by rank."""
-        before, after = saved.get("samples", 0), now.get("samples", 0)
-        return is_split_again(before, self._saved_world, after, self._world_size)
 
 
 class _Replay(RecordedIterator):

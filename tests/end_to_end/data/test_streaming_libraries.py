@@ -16,7 +16,7 @@ from locations import SCRIPTS
 from stream_cases import SIZE, build, numbers, write_files
 from stream_positions_job import CASES, SEEDED_FROM_THE_CLOCK
 
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 
 JOB = "streams_job.py"
 REPLAYS = "a restart will load the epoch again"

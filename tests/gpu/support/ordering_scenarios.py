@@ -34,7 +34,7 @@ from ftrain.runtime.extensions.replicas.marks import Marks
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
 from ftrain.runtime.integrations.deepspeed.shot import Room, Shot
 from ftrain.runtime.integrations.deepspeed.tree import Folder
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.training_state import TrainingState

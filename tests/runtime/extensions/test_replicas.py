@@ -13,7 +13,7 @@ from ftrain.comms.errors import PeerLostError
 from ftrain.runtime.extensions.replicas.buckets import Bucket, make_buckets
 from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
 from ftrain.runtime.extensions.replicas.place import terms_of
-from ftrain.runtime.state.data.position import LoaderPosition
+from ftrain.runtime.state.data.loader_position import LoaderPosition
 from ftrain.runtime.step.batch import Batch
 
 SAMPLES, BATCH = 97, 3

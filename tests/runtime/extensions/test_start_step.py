@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 
 HEAD = """
 import itertools, os, signal, sys, torch, ftrain

@@ -9,7 +9,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data.dataset_watch import DatasetWatch
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.data.resize import RESIZE, Resize
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.seeding import regrouping

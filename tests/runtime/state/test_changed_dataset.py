@@ -12,7 +12,7 @@ import ftrain
 from ftrain.comms.errors import ConfigError
 from ftrain.runtime.state.data.dataset_summary import summarize
 from ftrain.runtime.state.data.dataset_watch import DatasetWatch, difference
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 
 pytestmark = pytest.mark.slow
 

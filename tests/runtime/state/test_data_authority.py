@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import replay
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is an IterableDataset")
 

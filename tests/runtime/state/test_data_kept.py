@@ -11,7 +11,7 @@ from torch.utils import data
 import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import kept_attributes
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.user.kept import KEPT
 

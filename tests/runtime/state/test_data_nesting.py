@@ -13,7 +13,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from ftrain import SessionError
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(set_vital|is an IterableDataset)")
 

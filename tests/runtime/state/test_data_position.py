@@ -13,7 +13,8 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torch.utils.data.distributed import DistributedSampler
 
-from ftrain.runtime.state.data.position import DataPosition, open_data
+from ftrain.runtime.state.data.opening import open_data
+from ftrain.runtime.state.data.position import DataPosition
 
 SAMPLES = 23
 

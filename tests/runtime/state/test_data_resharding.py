@@ -27,7 +27,8 @@ from torch.utils.data import (
 )
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.data.position import DataPosition, open_data
+from ftrain.runtime.state.data.opening import open_data
+from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.random_state import mix, random_state, seed_everything, set_random_state
 
 SEED = 7

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 
 SCHEDULE, SAMPLES = Schedule(6, 1, 0), 157
 SIZES = ((1, 3), (2, 2), (3, 1))  # of each group: its ranks, and their batch size

@@ -18,7 +18,7 @@ from ftrain.runtime.base.failures import failed_samples
 from ftrain.runtime.integrations.accelerate import open_prepared
 from ftrain.runtime.state.data.dataset_summary import summarize
 from ftrain.runtime.state.data.dataset_watch import difference
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.data.skips import Skips
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.state.training_state import TrainingState
 

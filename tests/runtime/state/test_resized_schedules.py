@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler as torchs
 
 import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.training_state import TrainingState
 

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.state.data.position import LoaderPosition
+from ftrain.runtime.state.data.loader_position import LoaderPosition
 from ftrain.runtime.step.batch import Batch, BatchPolicy, Outcome
 
 SAMPLES, SIZE = 4000, 3

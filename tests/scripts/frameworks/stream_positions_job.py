@@ -16,7 +16,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data import replay
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.random_state import random_state, seed_everything, set_random_state
 

@@ -22,7 +22,7 @@ from ftrain.runtime.step.generation import Generation
 
 RESTORE = {
     "random": "ftrain.runtime.state.run_state.set_random_state",
-    "data": "ftrain.runtime.state.data.position.LoaderPosition.load",
+    "data": "ftrain.runtime.state.data.loader_position.LoaderPosition.load",
 }
 
 

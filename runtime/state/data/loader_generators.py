@@ -1,0 +1,49 @@
+"""Seeds the generators of a map-style DataLoader and its samplers anew for each epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from ftrain.runtime.state.random_state import mix
+
+
+class LoaderGenerators:
+    """The ``generator`` attributes of a loader and its samplers, and the seeds that they had."""
+
+    def __init__(self, loader: Any, samplers: Sequence[Any]) -> None:
+        self._loader = loader
+
+        # The loader and each sampler that has the attribute, with the script's generator or None.
+        self._originals = [
+            (owner, owner.generator)
+            for owner in (loader, *samplers)
+            if isinstance(getattr(owner, "generator", False), torch.Generator | None)
+        ]
+
+        # The seed of each of those generators in this process, and the seeds that are in use.  They
+        # differ after a resume if the script does not seed its generators alike in each launch.
+        self.set_up_seeds: list[int | None] = [
+            generator and generator.initial_seed() for _, generator in self._originals
+        ]
+        self.seeds = self.set_up_seeds
+
+    def seed_epoch(self, seed: int, epoch: int) -> None:
+        """Replaces the generators by new ones that depend only on the seeds and ``epoch``."""
+        loader_seeds = [seed, self.seeds[0] or 0]
+        for (owner, _), own_seed in zip(self._originals, self.seeds, strict=True):
+            if owner is self._loader:
+                epoch_seed = mix(*loader_seeds, epoch, 2)
+            elif own_seed is None:
+                epoch_seed = mix(*loader_seeds, epoch, 1)
+            else:
+                # A sampler's own seed may be equal on ranks whose Session seeds differ.
+                epoch_seed = mix(own_seed, epoch, 1)
+            owner.generator = torch.Generator().manual_seed(epoch_seed)
+
+    def put_back(self) -> None:
+        """Gives the loader and its samplers the script's own generators again."""
+        for owner, generator in self._originals:
+            owner.generator = generator

@@ -1,0 +1,389 @@
+"""The position in a map-style DataLoader.
+
+A resume replays only the loader's sampler, so no skipped sample is loaded.  If the sampler's order
+is known, the epoch can also be sharded over replica groups.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler
+
+from ftrain.comms.errors import SessionError
+from ftrain.runtime.state.data.loader_generators import LoaderGenerators
+from ftrain.runtime.state.data.loader_resharding import LoaderResharder
+from ftrain.runtime.state.data.old_epoch import draw_unused_order
+from ftrain.runtime.state.data.parts import has_state
+from ftrain.runtime.state.data.position import DataPosition
+from ftrain.runtime.state.data.replay import RecordedIterator
+from ftrain.runtime.state.data.sampling import from_torchdata
+from ftrain.runtime.state.data.saved_generators import NOW, SEED
+from ftrain.runtime.state.data.turns import Turn, Turns
+from ftrain.runtime.state.data.workers import Workers, replaced
+from ftrain.runtime.state.data.wrap_around import wrap_around
+from ftrain.runtime.state.random_state import mix
+
+
+def follows_its_sampler(data: Any) -> bool:
+    """Returns whether ``data`` is a loader whose position is that of its sampler."""
+    if not isinstance(data, DataLoader) or isinstance(data.dataset, IterableDataset):
+        return False
+    loader: Any = data
+    # A subclass that yields the batches itself may drop, merge or prefetch them.
+    if inspect.isgeneratorfunction(loader.__iter__):
+        return False
+    if not has_state(loader):
+        return True
+    if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
+        return False
+    return not (loader.num_workers and has_state(loader.dataset))
+
+
+class LoaderPosition(DataPosition):
+    """The position in a map-style :class:`torch.utils.data.DataLoader`."""
+
+    _uses_root_state = False
+    resharder: LoaderResharder
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        seed: int | None,
+        rank_pid: int,
+        rank: int = 0,
+        world_size: int = 1,
+    ) -> None:
+        super().__init__(loader, seed, rank, world_size, rank_pid)
+        self.loader = loader
+        self._sampler = self.resharder.sampler
+
+        # With a seed from the Session, the loader's generators are seeded anew for each epoch.
+        self._seed_given = seed is not None and not has_state(loader)
+        self._generators = LoaderGenerators(loader, self._sampler.chain)
+
+        # Whether the epoch may be sharded over replica groups, and in which steps this group draws
+        # if the groups don't all draw in every step.
+        self._may_deal = True
+        self._turns: Turns | None = None
+
+    def _new_resharder(self, workers: Sequence[Workers]) -> LoaderResharder:
+        return LoaderResharder(
+            self.data, self._parts, workers, self._rank, self._world_size, self.seed
+        )
+
+    # ---- drawing batches
+
+    def next_in_epoch(self) -> Any:
+        """Returns the next batch of the epoch, or None in a turn that this replica group skips."""
+        turns = self._turns
+        if turns is None:
+            return super().next_in_epoch()
+        resharder = self.resharder
+        if not self.index:
+            resharder.stretch = resharder.fresh(self.epoch)
+        stretch_after_turn = turns.take(resharder.stretch, self.index)
+        if stretch_after_turn is None:
+            self._reached_end = True
+            raise StopIteration
+        batch = None
+        if self.idle:
+            self.index += 1
+        else:
+            # The loader may have prefetched batches for turns that have changed since.  They are
+            # drawn and dropped.  If that is not possible, the loader gets a new iterator.
+            stale_batches = None if self._iterator is None else turns.redirect()
+            if stale_batches is None:
+                self._iterator = None
+            for _ in range(stale_batches or 0):
+                self._draw()
+                turns.delivered()
+            batch = super().next_in_epoch()
+            turns.delivered()
+        resharder.stretch = stretch_after_turn
+        return batch
+
+    def next_epoch(self) -> None:
+        """See :meth:`DataPosition.next_epoch`."""
+        super().next_epoch()
+        # An epoch that is sharded over replica groups follows from the seeds alone.
+        if self.resharder.seat is not None:
+            self._previous.state = None
+
+    @property
+    def outlives_error(self) -> bool:
+        """See :attr:`DataPosition.outlives_error`."""
+        return True
+
+    def pass_failed_batch(self) -> bool:
+        """Counts the batch whose loading has just raised; returns False if the sampler raised."""
+        if self._iterator is None or self.index not in self._sampler.digests:
+            return False
+        self._note_order()
+        self.index += 1
+        return True
+
+    def _draw(self) -> Any:
+        batch = super()._draw()
+        self._note_order()
+        return batch
+
+    def _note_order(self) -> None:
+        """Records the epoch's order, which torch's samplers decide only at the first draw."""
+        if not self.index and self._sampler.drawn_order is not None:
+            resharder = self.resharder
+            resharder.stretch = replace(resharder.stretch, order=self._sampler.drawn_order)
+
+    # ---- how far the epoch has come, and what kind of data it is
+
+    def ledger(self) -> dict[str, Any]:
+        """Returns the epoch and index of the newest batch, and a digest of its sample indices."""
+        ledger = super().ledger()
+        ledger["digest"] = self._sampler.digests.pop(self.index - 1, "")
+        return ledger
+
+    def _known_length(self) -> int:
+        return 0 if self._turns else self._sampler.known_length()
+
+    def group_batch(self) -> int:
+        """See :meth:`DataPosition.group_batch`."""
+        return self._sampler.batch_size * min(self.resharder.group_shards, self._world_size)
+
+    def global_batch(self, groups: int) -> int:
+        """Returns the samples of a step.  A DistributedSampler's shards replace ``groups``."""
+        shards = self._sampler.seat[0] if self._sampler.seat else 1
+        return self._sampler.batch_size * min(shards if shards > 1 else groups, self._world_size)
+
+    @property
+    def rewindable(self) -> bool:
+        """See :attr:`DataPosition.rewindable`."""
+        return True
+
+    # ---- saving and loading
+
+    def state(self) -> dict[str, Any]:
+        """Returns the position at this step boundary, with the seeds of the script's generators."""
+        return {**super().state(), "user_seeds": self._generators.seeds}
+
+    def load(self, state: dict[str, Any]) -> None:
+        """See :meth:`DataPosition.load`."""
+        seeds = state.get("user_seeds", ())
+        if len(seeds) == len(self._generators.seeds) and state.get("place") == self._place:
+            self._generators.seeds = seeds
+        super().load(state)
+
+    def regroup(self, seeds: Mapping[str, int]) -> None:
+        """See :meth:`DataPosition.regroup`."""
+        super().regroup(seeds)
+        self._generators.seeds = self._generators.set_up_seeds
+        resharder = self.resharder
+        order = resharder.stretch.order
+        source = self._sampler.source
+        is_shared = resharder.remainder is not None or resharder.seat is not None
+        if order is None or is_shared or not isinstance(source, RandomSampler):
+            return
+        # Each rank shuffles for itself, and the saved order follows the generator that drew it.
+        seed = self._new_order_seed(source, seeds)
+        if self._seed_given and source.generator is None:
+            seed = seeds.get(f"{NOW}:{SEED}")
+        if seed is not None:
+            resharder.stretch = replace(resharder.stretch, order=replace(order, shuffle=seed))
+
+    # ---- opening and closing an epoch
+
+    def _set_epoch(self) -> None:
+        super()._set_epoch()
+        if self._old_epoch:
+            self._old_epoch.set_epoch(self._sampler, self.epoch)
+
+    def _open(self) -> None:
+        # An open epoch that was resharded needs no replay, because its parts are up to date.
+        if self._epoch_start is not None and self.index:
+            self._iterator = self._new_iterator({})
+        else:
+            super()._open()
+
+    def _new_iterator(self, saved: dict[str, Any]) -> Iterator[Any]:
+        loader = self.loader
+        sampler = self._sampler
+        resharder = self.resharder
+        is_dealt_out = resharder.seat is not None
+        sampler.seed = self._group_seed()
+        sampler.drawn_order = None
+        if self._seed_given or self._old_epoch or is_dealt_out:
+            self._generators.seed_epoch(self.seed if self.dealt else sampler.seed, self.epoch)
+            self._parts.find_generators()
+            # The order has to be taken from the new generators, unless a saved one continues.
+            if not self.index or (saved and "dealt" not in saved):
+                resharder.stretch = resharder.fresh(self.epoch)
+        if self._old_epoch and saved and "began" not in saved:
+            self._repeat_old_start(saved)
+        stretch = resharder.stretch
+        prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+
+        def entries() -> Iterator[Any]:
+            """Returns what the loader's sampler would yield from the position on."""
+            if self._turns is not None:
+                return map(sampler.entry, self._turns.batches())
+            if resharder.remainder is not None:
+                return sampler.batched(resharder.remainder.samples(resharder.drawn(self.index)))
+            if stretch.order is None:
+                source = partial(sampler.remaining, stretch, stretch.since)
+                if stretch.wraps:
+                    skip = stretch.start // (stretch.world * stretch.batch)
+                    whole_epoch = partial(iter, sampler.inner)
+                    source = partial(wrap_around, whole_epoch, skip, self._parts, self.epoch)
+                recorded = RecordedIterator(source, self._parts, ahead=prefetched, cheap=math.inf)
+                return self._replay(recorded, saved)
+            if self.index or is_dealt_out:
+                return sampler.remaining(stretch, self.index)
+            return sampler.whole_epoch()
+
+        if not self.index and not is_dealt_out:
+            return self._iterate(entries)
+        replayed_entries = entries()
+        # The loader draws its workers' seed, which must not disturb the replayed generators.
+        with replaced(loader, generator=torch.Generator().manual_seed(sampler.seed % 2**63)):
+            return self._iterate(lambda: replayed_entries)
+
+    def _repeat_old_start(self, saved: dict[str, Any]) -> None:
+        """Brings the sampler and the stretch to the order that version 0.1.0 trained on."""
+        resharder = self.resharder
+        stretch = resharder.stretch
+        if draw_unused_order(self.loader, self._sampler, stretch.order, saved, self.epoch):
+            resharder.stretch = replace(stretch, order=resharder.fresh(self.epoch).order)
+
+    def _iterate(self, entries: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Returns an iterator of the loader that takes its sample indices from ``entries()``."""
+        loader = self.loader
+        sampler = self._sampler
+        turns = self._turns
+        sampler_started = False
+
+        def supply() -> Iterator[Any]:
+            nonlocal sampler_started
+            sampler_started = True
+            seeded = loader.num_workers > 0
+            indexes = self.index if turns is None else iter(lambda: turns.newest, None)
+            return sampler.numbered(entries(), self.epoch, indexes, seeded=seeded)
+
+        # The script may have saved or loaded the state of torchdata's loader, which must not apply.
+        if has_state(loader):
+            vars(loader).update(next_iter_state=None, _initial_iter_for_state_dict=False)
+        stand_in = {self.resharder.sampler_attribute: sampler}
+        with replaced(loader, **stand_in), sampler.supplying(supply):
+            iterator = iter(loader)
+        if not sampler_started:
+            raise SessionError(
+                f"{type(loader).__name__}.__iter__() does not start its sampler, so an epoch "
+                "can't be resumed: write __iter__ as a generator, with `yield`"
+            )
+        return iterator
+
+    def _start_idle(self, workers: Workers) -> None:
+        if workers.loader is self.loader:
+            self._iterate(lambda: iter(()))
+
+    def _close(self) -> None:
+        # Version 0.1.0's epoch ran with seeded generators, which the next one may not use.
+        if self._old_epoch:
+            self._generators.put_back()
+        super()._close()
+
+    # ---- replica groups
+
+    def join_group(self, group: int, *, shard: bool = True) -> None:
+        """See :meth:`DataPosition.join_group`."""
+        self._replica_group = group
+        # A DistributedSampler for more ranks than the group has shards over the groups itself.
+        self._may_deal = shard and self.resharder.group_shards <= self._world_size
+
+    def _group_seed(self) -> int:
+        """Returns the position's seed, made different for each replica group."""
+        if self._replica_group and not self._old_epoch:
+            return mix(self.seed, self._replica_group)
+        return self.seed
+
+    @property
+    def shard(self) -> int:
+        """See :attr:`DataPosition.shard`."""
+        return self.resharder.group_shard
+
+    @property
+    def dealt(self) -> bool:
+        """See :attr:`DataPosition.dealt`."""
+        return self._sampler.seat is not None and self._may_deal
+
+    def terms(self) -> dict[str, int]:
+        """See :meth:`DataPosition.terms`."""
+        if not self.dealt:
+            return {}
+        samples = len(self.loader.dataset)  # type: ignore[arg-type]
+        batch_size = self.resharder.fresh(self.epoch).batch
+        terms = {"the batch size": batch_size, "the number of samples": samples}
+        innermost = self._sampler.chain[-1]
+        if getattr(innermost, "shuffle", False):
+            terms["the seed of the DistributedSampler"] = getattr(innermost, "seed", 0)
+        return terms
+
+    def deal(self, groups: int, group: int, quota: int) -> None:
+        """See :meth:`DataPosition.deal`."""
+        shards = self.resharder.group_shards
+        self._reseat((groups * shards, group * shards + self.resharder.group_shard, quota * shards))
+
+    def deal_samples(self, batches: Sequence[int], group: int) -> None:
+        """See :meth:`DataPosition.deal_samples`."""
+        first_sample = sum(batches[:group]) + self.resharder.group_shard * self._sampler.batch_size
+        self._reseat((sum(batches), first_sample, sum(batches)), by_sample=True)
+
+    def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
+        """Reshards the epoch if ``seat`` is new, and has the next draw create a new iterator."""
+        if seat == self.resharder.seat or self._turns or not self.dealt:
+            return
+        if self._old_epoch and self._old_epoch.uses_own_state:
+            return
+        self.resharder.reseat(seat, self.epoch, self.index, by_sample=by_sample)
+        self._iterator = None
+
+    def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
+        """See :meth:`DataPosition.deal_turns`."""
+        if self.dealt and self._turns is None:
+            size = self._sampler.batch_size
+            self._turns = Turns(upcoming, self.shard * size, size, self._sampler.drops_last)
+            self._iterator = None
+
+    def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
+        """See :meth:`DataPosition.give_back`."""
+        if not self.dealt or (self._old_epoch and self._old_epoch.uses_own_state):
+            return False
+        requeued = self.resharder.give_back(drawn, self.index)
+        if requeued:
+            self._iterator = None
+        return requeued
+
+    def order_seed(self) -> int:
+        """See :meth:`DataPosition.order_seed`."""
+        sampler_seed = getattr(self._sampler.chain[-1], "seed", None)
+        seeds = [sampler_seed, *reversed(self._generators.seeds)]
+        return next((seed for seed in seeds if isinstance(seed, int)), self.seed) % 2**63
+
+    def share_order(self, seed: int) -> None:
+        """See :meth:`DataPosition.share_order`."""
+        self.resharder.order_seed = seed if self.dealt else None
+
+    def order_terms(self) -> dict[str, object]:
+        """See :meth:`DataPosition.order_terms`."""
+        order = self._sampler.fresh().order if self.dealt else None
+        if order is None:
+            return {}
+        return {
+            "the number of samples": order.length,
+            "the loader's shuffle": order.shuffle is not None,
+            "the loader's drop_last": self._sampler.drops_last,
+        }

@@ -1,0 +1,98 @@
+"""Finishes an epoch that version 0.1.0 began, in the order that this version gave it.
+
+Such a state can't be rewritten in the current format, because the epoch ran by other rules:
+
+- ``set_epoch`` was called on a loader's samplers only, and workers were not told the epoch.
+- A loader's generators were replaced by seeded ones, and all replica groups had the same seed.
+  The states of the data's generators were not saved.
+- Data with a ``state_dict`` was resumed from that alone, without a replay.
+- A loader that started workers drew one order without using it.
+
+A position keeps an :class:`OldEpoch` until that epoch ends, and saves that it does so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from ftrain.runtime.state.data.parts import has_state
+from ftrain.runtime.state.data.sampling import Order, ResumableSampler, skipped
+
+
+@dataclass(frozen=True, slots=True)
+class OldEpoch:
+    """The rules of version 0.1.0 for the epoch that it began.
+
+    Args:
+        uses_own_state: whether the position is the ``state_dict`` of the data.
+        random: the state of the global generators at the start of the epoch.
+    """
+
+    uses_own_state: bool
+    random: dict[str, Any] | None
+
+    @classmethod
+    def of(cls, state: Mapping[str, Any], data: Any) -> OldEpoch | None:
+        """Returns the old epoch that the saved position ``state`` is in, or None."""
+        if not _is_old(state):
+            return None
+        return cls(has_old_own_state(state, data), state.get("random"))
+
+    def own_progress(self, data: Any) -> dict[str, Any]:
+        """Returns the entries of a saved position that :meth:`resume_own_state` reads."""
+        return {"own": data.state_dict(), "random": self.random}
+
+    def resume_own_state(self, data: Any, saved: Mapping[str, Any], index: int) -> Iterator[Any]:
+        """Loads the saved ``state_dict`` into ``data``, and returns its iterator at ``index``."""
+        data.load_state_dict(saved["own"])
+        return skipped(iter(data), index - saved["at"])
+
+    def set_epoch(self, sampler: ResumableSampler, epoch: int) -> None:
+        """Calls ``set_epoch`` on the script's samplers, outermost first."""
+        if self.uses_own_state:
+            return
+        for script_sampler in sampler.chain:
+            if hasattr(script_sampler, "set_epoch"):
+                script_sampler.set_epoch(epoch)
+
+
+def has_old_own_state(state: Mapping[str, Any], data: Any) -> bool:
+    """Returns whether ``state`` is of an old epoch that is resumed from ``data.state_dict()``."""
+    return "own" in state and _is_old(state) and has_state(data)
+
+
+def draw_unused_order(
+    loader: DataLoader[Any],
+    sampler: ResumableSampler,
+    order: Order | None,
+    saved: Mapping[str, Any],
+    epoch: int,
+) -> bool:
+    """Draws the order that version 0.1.0 drew and did not use when it started workers.
+
+    Returns True if that was the saved ``order``, which the caller must then replace by the next.
+    """
+    started_workers = loader.num_workers and not (loader.persistent_workers and epoch)
+    if not started_workers:
+        return False
+    if order is None:
+        next(iter(sampler.inner), None)
+        return False
+    dealt = saved.get("dealt", {})
+    # A resharded epoch was read in the saved order, and not from the sampler.
+    if dealt.get("start") or dealt.get("round"):
+        return False
+    generator = getattr(sampler.chain[-1], "generator", None)
+    if generator is None or generator.initial_seed() != order.shuffle:
+        return False
+    next(iter(sampler.inner), None)
+    return True
+
+
+def _is_old(state: Mapping[str, Any]) -> bool:
+    # Version 0.1.0 did not write "old_epoch".  An epoch without a batch has not begun.
+    return bool(state["index"] > 0 and state.get("old_epoch", True))

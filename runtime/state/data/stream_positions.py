@@ -1,0 +1,62 @@
+"""The positions in an iterator, and in data that keeps its own position in a ``state_dict``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from ftrain.runtime.state.data.position import DataPosition
+from ftrain.runtime.state.data.replay import RecordedIterator
+from ftrain.runtime.state.data.resharding import Resharder, StatefulResharder
+from ftrain.runtime.state.data.sampling import Stretch
+from ftrain.runtime.state.data.workers import Workers
+
+
+class IteratorPosition(DataPosition):
+    """The position in a generator or another iterator, which continues after a ``break``.
+
+    One stretch lasts for the whole run, so in a later epoch its ``since`` is negative.
+    """
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Goes to a saved position, and keeps its stretch even at the start of an epoch."""
+        super().load(state)
+        if not self.index and "dealt" in state:
+            self.resharder.stretch = Stretch.of(state["dealt"])
+
+    def load_from_peer(self, state: dict[str, Any]) -> None:
+        """Continues this group's own iterator, as far as the other group has read its own."""
+        own_state = self.state()
+        own_state["began"] = own_state.get("began") or self._parts.save()
+        self._to_replay = own_state
+        self.epoch = state["epoch"]
+        self.index = state["index"]
+        self.resharder.stretch = Stretch.of(state["dealt"])
+
+    def next_epoch(self) -> None:
+        """Begins the next epoch with the iterator's next batch."""
+        stretch = self.resharder.stretch
+        self.resharder.stretch = replace(stretch, since=stretch.since - self.index)
+        self.epoch += 1
+        self.index = 0
+
+
+class StatefulPosition(DataPosition):
+    """The position in data that has its own cursor, such as a StatefulDataLoader over a stream."""
+
+    def _new_resharder(self, workers: Sequence[Workers]) -> Resharder:
+        return StatefulResharder(self.data, self._parts, workers, self._rank, self._world_size)
+
+    def _new_iterator(self, saved: dict[str, Any]) -> Iterator[Any]:
+        last_draw = (saved.get("recorded") or {}).get("last")
+        # A resharded epoch needs no other rank's state.
+        resharded = self.resharder.stretch.since > 0
+        if not (last_draw and last_draw["after"]) or saved["place"] == self._place or resharded:
+            return super()._new_iterator(saved)
+        # This rank can't reproduce a batch of the rank that saved, so it only loads that cursor.
+        self._parts.set_states(last_draw["after"])
+        self._recorded = RecordedIterator(partial(iter, self.data), self._parts)
+        self._recorded.start(self.index)
+        return self._recorded
