@@ -140,8 +140,9 @@ class WrappedPosition(DataPosition):
             state["first_draw"] = self._at_first_draw
             if self._at_first_draw is None:
                 state["attributes"] = self._parts.attributes()
-            # Workers that start with the epoch get their seed from the replay.
-            running = self._epoch_start["running"]
+            # Workers that start with the epoch get their seed from the replay.  An epoch that
+            # version 0.1.0 began has no record of which were running.
+            running = self._epoch_start.get("running", ())
             state["workers"] = {name: state["workers"][name] for name in running}
         return state
 

@@ -86,6 +86,20 @@ def test_a_resume_is_exact_and_loads_few_batches(done, options):
     assert found + [train(position.next()) for _ in range(60 - done)] == expected
 
 
+def test_an_epoch_that_the_first_release_began_can_be_saved_again():
+    position = position_in(Prefetcher(lambda: range(40)))
+    for _ in range(3):
+        position.next()
+    state = position.state()
+    released = {key: state[key] for key in ("epoch", "index", "seed", "dealt")} | {"random": None}
+
+    for expected in ([6, 7], [8, 9]):
+        position = position_in(Prefetcher(lambda: range(40)))
+        position.load(released)
+        assert position.next().tolist() == expected
+        released = decode_tree(encode_tree(position.state()))
+
+
 def test_another_number_of_ranks_continues_at_a_whole_step():
     def opened(rank, world_size):
         sampler = DistributedSampler(range(40), world_size, rank)
