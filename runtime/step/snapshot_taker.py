@@ -12,7 +12,6 @@ still be saved.  This module uses both, in two situations:
 from __future__ import annotations
 
 import contextlib
-import copy
 from collections.abc import Iterator
 
 from ftrain.checkpoint.capture.late_tree import SmallState
@@ -352,8 +351,7 @@ class SnapshotTaker:
         Nothing is changed, and no collective runs, because an error may be on its way.
         """
         run = self._run
-        aside = copy.copy(self.boundaries)
-        aside.script_ran()
+        aside = self.boundaries.set_aside()
         if after_update and self._status.in_lockstep:
             run.step += 1
             try:

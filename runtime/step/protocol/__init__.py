@@ -1,4 +1,4 @@
 """State machines of the step, without clocks, threads or torch.
 
-- ``boundaries.py``: ``Boundaries``, which tracks which step boundary can still be saved.
+- ``boundaries.py``: the states of a step boundary, which say whether it can still be saved.
 """

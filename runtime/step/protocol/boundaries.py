@@ -1,123 +1,237 @@
-"""Tracks which step boundary can still be saved.
+"""A state machine that tracks which step boundary can still be saved.
 
-The tensors keep a boundary's values until the next update.  The rest of the state, such as the RNG,
-changes as soon as the script runs on, so it has to be *described* (copied) before that.  Most
-boundaries are never saved, and their description is deferred::
+A *boundary* is the point between two steps.  The weights and the optimizer state keep their values
+from there until the next update.  The rest of the state, such as the RNG and the data position,
+changes as soon as the script runs on.  So a boundary can be saved only if it is *described* before
+that, which means that its tensors are listed and the rest is copied.  Describing takes time and
+most boundaries are never saved, so it is deferred where possible.
 
-    defer ─► deferred ─ describe ─► pending ─ take ─► saved, unless it has a snapshot already
-                └─ script_ran ─► missed: a later boundary with the same weights may stand in
+:class:`BoundaryState` explains the states.  Each event is a method of :class:`Boundaries`, and it
+leaves the state as it is unless this table has a row for it:
 
-A boundary that the loop may need after it has run on gets a *quick* description in advance.  It
-counts as deferred too, so that a full one can replace it while that is still possible.
+================  ====================================  ===========
+Event             From                                  To
+================  ====================================  ===========
+defer             any                                   DEFERRED
+describe_quickly  any                                   QUICK
+script_ran        DEFERRED                              MISSED
+script_ran        QUICK                                 QUICK_ONLY
+end_deferral      DEFERRED, MISSED, QUICK, QUICK_ONLY   EMPTY
+end_deferral      SUBSTITUTED                           DESCRIBED
+describe          EMPTY, CAPTURED                       DESCRIBED
+describe          DEFERRED, MISSED                      SUBSTITUTED
+captured          DESCRIBED                             CAPTURED
+drop_substitute   SUBSTITUTED                           MISSED
+drop              any                                   EMPTY
+take              any                                   EMPTY
+================  ====================================  ===========
 
-Before anything writes to the tensors, ``drop`` forgets both.
+Most steps go from DEFERRED to MISSED as they begin, to EMPTY at their update, and to DEFERRED as
+they end.  A step with a snapshot ends by going from EMPTY through DESCRIBED to CAPTURED instead.
+
+When it is not known yet whether the loop has ended, the boundary is *set aside*.  That is not a
+state but a copy of the machine, which later replaces the original or is thrown away.
 """
 
 from __future__ import annotations
 
+import copy
+from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
 _Description = TypeVar("_Description")
-_ACCUMULATION_STEPS = 100  # after a step without an update, for which more of them are expected
+
+# After a step without an update, more such steps are expected for this many steps.
+_ACCUMULATION_STEPS = 100
+
+
+class BoundaryState(Enum):
+    """The state of the newest boundary that is worth saving."""
+
+    # There is no such boundary, for example because an update has changed the weights.
+    EMPTY = auto()
+    # It has no description.  It can still get one, because the script has not run on.
+    DEFERRED = auto()
+    # It has no description, and the script has run on, so it can't be saved.
+    MISSED = auto()
+    # It was missed.  A later boundary with the same weights is described, and can take its place.
+    SUBSTITUTED = auto()
+    # It has a quick description, which a full one can replace, because the script has not run on.
+    QUICK = auto()
+    # It has a quick description, and the script has run on, so it gets no other.
+    QUICK_ONLY = auto()
+    # It has its final description, and no snapshot.
+    DESCRIBED = auto()
+    # It has a snapshot.  The description is kept in case that snapshot can't reach a checkpoint.
+    CAPTURED = auto()
+
+
+# Every step uses the states, and reading a global is faster than reading a member from its enum.
+_EMPTY = BoundaryState.EMPTY
+_DEFERRED = BoundaryState.DEFERRED
+_MISSED = BoundaryState.MISSED
+_SUBSTITUTED = BoundaryState.SUBSTITUTED
+_QUICK = BoundaryState.QUICK
+_QUICK_ONLY = BoundaryState.QUICK_ONLY
+_DESCRIBED = BoundaryState.DESCRIBED
+_CAPTURED = BoundaryState.CAPTURED
 
 
 class Deferred(NamedTuple):
-    """A boundary without a description, and how many collectives the rank had enqueued at it."""
+    """A boundary whose full description was put off, and the collectives enqueued up to it."""
 
     step: int
     collectives: int
 
 
+class Taken(NamedTuple, Generic[_Description]):
+    """What there is to save when no step follows.
+
+    Args:
+        description: the boundary to save, or None if there is none.
+        captured: whether that boundary has a snapshot already.
+        missed: a boundary that should have been saved, but has no description.
+    """
+
+    description: _Description | None
+    captured: bool
+    missed: Deferred | None
+
+
 class Boundaries(Generic[_Description]):
-    """The step boundaries of one generation, numbered by the steps completed."""
+    """Tracks the boundaries of one generation.  Boundary N is the one after N completed steps."""
 
     def __init__(self) -> None:
-        self._pending: _Description | None = None
-        self._captured = False
+        self.state = _EMPTY
+
+        # The description and its boundary.  It is None exactly in the states without one.
+        self._description: _Description | None = None
+        self._described_step = -1
+
+        # The boundary that was deferred last.  The state says whether it still matters.
         self._deferred: Deferred | None = None
-        self._script_ran = False  # since the deferral
-        self._quick = False  # the deferred boundary is the pending one
-        self._pending_step = self._updated_to = self._skipped_to = self._accumulates_to = -1
+
+        # The newest boundaries after an update and after a skipped update, and the last one at
+        # which gradient accumulation is expected.  They don't depend on the state.
+        self._updated_step = -1
+        self._skipped_step = -1
+        self._accumulates_until = -1
+
+    # ---- events
 
     def reached(self, step: int, *, accumulated: bool, updated: bool, skipped: bool) -> None:
-        """Note what the step before this boundary has done."""
+        """Record what the step before boundary ``step`` has done.  The state does not change."""
         if accumulated:
-            self._accumulates_to = step + _ACCUMULATION_STEPS
+            self._accumulates_until = step + _ACCUMULATION_STEPS
         if updated:
-            self._updated_to = step
+            self._updated_step = step
         elif skipped:
-            self._skipped_to = step
+            self._skipped_step = step
 
     def defer(self, step: int, collectives: int) -> None:
-        """Leave the newest boundary without a description for now."""
-        self._pending, self._deferred, self._script_ran = None, Deferred(step, collectives), False
-        self._quick = False
+        """Track boundary ``step``, which has just been reached, without a description."""
+        self.state = _DEFERRED
+        self._deferred = Deferred(step, collectives)
+        self._description = None
 
     def describe_quickly(self, step: int, collectives: int, description: _Description) -> None:
-        """:meth:`defer` the newest boundary, and hold a quick description of it meanwhile."""
-        self.defer(step, collectives)
-        self.describe(step, description)
-        self._quick = True
+        """Track boundary ``step``, which has just been reached, with a quick description."""
+        self.state = _QUICK
+        self._deferred = Deferred(step, collectives)
+        self._description = description
+        self._described_step = step
 
     def script_ran(self) -> None:
-        """The script has run on, so a deferred boundary can no longer be described."""
-        self._script_ran = True
+        """Record that the script has run on, so that the boundary can no longer be described."""
+        if self.state is _DEFERRED:
+            self.state = _MISSED
+        elif self.state is _QUICK:
+            self.state = _QUICK_ONLY
 
     def end_deferral(self) -> None:
-        """The newest boundary is about to be described.  If that fails, it is not tried again."""
-        if self._quick:
-            self._pending = None
-        self._deferred, self._quick = None, False
+        """Forget the deferred boundary, because the current one is about to be described.
+
+        It is a separate event so that a description that fails is not tried again.
+        """
+        if self.state is _SUBSTITUTED:
+            self.state = _DESCRIBED
+        elif self.state in (_DEFERRED, _MISSED, _QUICK, _QUICK_ONLY):
+            self.state = _EMPTY
+            self._description = None
 
     def describe(self, step: int, description: _Description) -> None:
-        """Hold the newest boundary's description."""
-        self._pending, self._pending_step, self._captured = description, step, False
+        """Hold the description of boundary ``step``, in place of any earlier one.
+
+        Unless :meth:`end_deferral` came first, it is the substitute for a missed boundary.
+        """
+        if self.state in (_EMPTY, _CAPTURED):
+            self.state = _DESCRIBED
+        elif self.state in (_DEFERRED, _MISSED):
+            self.state = _SUBSTITUTED
+        self._description = description
+        self._described_step = step
 
     def captured(self) -> None:
-        """The pending boundary has a snapshot, and is needed again only if protection lapses."""
-        self._captured = True
-
-    def drop(self) -> None:
-        """The tensors are about to change, so no boundary so far can be saved."""
-        self._pending = self._deferred = None
-        self._quick = False
+        """Record that the described boundary has got a snapshot."""
+        if self.state is _DESCRIBED:
+            self.state = _CAPTURED
 
     def drop_substitute(self) -> None:
-        """Training may continue, so no later boundary can stand in: it lacks the gradients."""
-        if self._deferred is not None and not self._quick:
-            self._pending = None
+        """Forget a substitute, because training may resume from what is saved.
 
-    def take(self) -> tuple[_Description | None, bool, Deferred | None]:
-        """Remove and return the description, whether it has a snapshot, and a missed boundary."""
-        taken = self._pending, self._captured, None if self._quick else self._deferred
+        A substitute lies within a gradient accumulation, and snapshots have no gradients.
+        """
+        if self.state is _SUBSTITUTED:
+            self.state = _MISSED
+            self._description = None
+
+    def drop(self) -> None:
+        """Forget the boundary, because its tensors are about to change."""
+        self.state = _EMPTY
+        self._description = None
+
+    def take(self) -> Taken[_Description]:
+        """Return what there is to save, and forget it, so that it is saved only once."""
+        undescribed = self.state in (_DEFERRED, _MISSED, _SUBSTITUTED)
+        missed = self._deferred if undescribed else None
+        taken = Taken(self._description, self.state is _CAPTURED, missed)
         self.drop()
         return taken
+
+    # ---- questions
+
+    def set_aside(self) -> Boundaries[_Description]:
+        """Return a copy of the machine, to save from after the script has run on."""
+        aside = copy.copy(self)
+        aside.script_ran()
+        return aside
 
     @property
     def pending(self) -> _Description | None:
         """The description that :meth:`take` would return."""
-        return self._pending
+        return self._description
 
     @property
     def describable(self) -> Deferred | None:
-        """The deferred boundary, if the live state is still the one that it had."""
-        return None if self._script_ran else self._deferred
+        """The boundary that lacks a full description and can still get one, if there is one."""
+        return self._deferred if self.state in (_DEFERRED, _QUICK) else None
 
     @property
     def needs_substitute(self) -> bool:
-        """Whether no description has the weights of the deferred boundary."""
-        return self._deferred is not None and self._pending is None
+        """Whether the weights of the newest update are in no description."""
+        return self.state in (_DEFERRED, _MISSED)
 
     @property
     def holds_update(self) -> bool:
-        """Whether a boundary is held, other than one after a skipped update."""
-        described = self._pending is not None and self._pending_step != self._skipped_to
-        return described or self._deferred is not None
+        """Whether a boundary is tracked, other than one that follows a skipped update."""
+        if self.state in (_DESCRIBED, _CAPTURED):
+            return self._described_step != self._skipped_step
+        return self.state is not _EMPTY
 
     def updated_after(self, step: int) -> bool:
         """Whether an update was completed after boundary ``step``."""
-        return self._updated_to > step
+        return self._updated_step > step
 
     def expects_accumulation(self, step: int) -> bool:
         """Whether a step without an update is likely to follow boundary ``step``."""
-        return step <= self._accumulates_to
+        return step <= self._accumulates_until

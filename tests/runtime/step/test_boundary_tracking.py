@@ -1,11 +1,13 @@
-"""Which boundary can still be saved, over seeded loops, against what each loop really did."""
+"""The states of a step boundary, against what seeded loops really did and the documented table."""
 
 import random
+import re
 from collections import Counter
 
 import pytest
 
-from ftrain.runtime.step.protocol.boundaries import Boundaries
+from ftrain.runtime.step.protocol import boundaries
+from ftrain.runtime.step.protocol.boundaries import Boundaries, BoundaryState
 
 
 class Loop:
@@ -112,3 +114,82 @@ EVENTS = "reached defer describe_quickly script_ran end_deferral captured drop d
 def test_a_machine_that_ignores_an_event_is_caught(event):
     with pytest.raises(AssertionError):
         outcomes(type("Mutant", (Boundaries,), {event: lambda *_, **__: None}))
+
+
+EVENT_ARGUMENTS = {
+    "defer": (9, 63),
+    "describe_quickly": (9, 63, "new"),
+    "script_ran": (),
+    "end_deferral": (),
+    "describe": (9, "new"),
+    "captured": (),
+    "drop_substitute": (),
+    "drop": (),
+    "take": (),
+}
+WAYS_TO = {
+    "EMPTY": "",
+    "DEFERRED": "defer",
+    "MISSED": "defer script_ran",
+    "SUBSTITUTED": "defer script_ran describe",
+    "QUICK": "describe_quickly",
+    "QUICK_ONLY": "describe_quickly script_ran",
+    "DESCRIBED": "describe",
+    "CAPTURED": "describe captured",
+}
+WITHOUT_DESCRIPTION = ("EMPTY", "DEFERRED", "MISSED")
+
+
+def machine_in(state):
+    machine = Boundaries()
+    for event in WAYS_TO[state].split():
+        getattr(machine, event)(*EVENT_ARGUMENTS[event])
+    assert machine.state is BoundaryState[state]
+    return machine
+
+
+def documented_transitions():
+    rows = re.split(r"^=[= ]+\n", boundaries.__doc__, flags=re.MULTILINE)[2]
+    transitions = {}
+    for row in rows.splitlines():
+        event, sources, target = re.split(r"  +", row)
+        for source in WAYS_TO if sources == "any" else sources.split(", "):
+            transitions[event, source] = target
+    return transitions
+
+
+def test_the_documented_table_names_every_event_and_every_state():
+    transitions = documented_transitions()
+    assert {event for event, _ in transitions} == EVENT_ARGUMENTS.keys()
+    assert {source for _, source in transitions} == BoundaryState.__members__.keys()
+    assert set(transitions.values()) == BoundaryState.__members__.keys()
+
+
+@pytest.mark.parametrize("event", EVENT_ARGUMENTS)
+def test_an_event_changes_each_state_as_the_documented_table_says(event):
+    transitions = documented_transitions()
+    for state in BoundaryState.__members__:
+        machine = machine_in(state)
+        getattr(machine, event)(*EVENT_ARGUMENTS[event])
+        assert machine.state.name == transitions.get((event, state), state), state
+        assert (machine.pending is None) == (machine.state.name in WITHOUT_DESCRIPTION), state
+
+
+@pytest.mark.parametrize("state", BoundaryState.__members__)
+def test_the_state_decides_what_can_be_described_and_saved(state):
+    machine = machine_in(state)
+    assert machine.describable == ((9, 63) if state in ("DEFERRED", "QUICK") else None)
+    assert machine.needs_substitute == (state in ("DEFERRED", "MISSED"))
+    assert machine.holds_update == (state != "EMPTY")
+    taken = machine.take()
+    assert taken.description == (None if state in WITHOUT_DESCRIPTION else "new")
+    assert taken.captured == (state == "CAPTURED")
+    assert taken.missed == ((9, 63) if state in ("DEFERRED", "MISSED", "SUBSTITUTED") else None)
+
+
+def test_a_copy_that_is_set_aside_and_its_original_do_not_affect_each_other():
+    machine = machine_in("QUICK")
+    aside = machine.set_aside()
+    assert machine.state is BoundaryState.QUICK
+    machine.drop()
+    assert (aside.state, aside.pending) == (BoundaryState.QUICK_ONLY, "new")
