@@ -369,7 +369,7 @@ class Session:
     @property
     def step(self) -> int:
         """Number of completed steps."""
-        return self._position.own_step
+        return self._position.script_step
 
     @property
     def updates(self) -> int:

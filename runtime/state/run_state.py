@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
@@ -83,6 +83,7 @@ class RunState:
         self._check = ValueCheck()
         self._has_large_tree = False
         self.step = 0  # of the run, in which each of a program's trainers counts on
+        self._shown_step: int | None = None
         self.start: Start | None = None  # applies to a new run only
         self.step_offset = 0  # that minus the Session's own steps; total_steps includes it
         self.ended = False  # its loop has come to its end, also if the data or a trainer set that
@@ -104,6 +105,24 @@ class RunState:
     def own_step(self) -> int:
         """The steps that this Session or trainer has completed."""
         return self.step - self.step_offset
+
+    @property
+    def script_step(self) -> int:
+        """The value of ``session.step``: :attr:`own_step`, except within :meth:`showing_step`."""
+        step = self.step if self._shown_step is None else self._shown_step
+        return step - self.step_offset
+
+    @contextmanager
+    def showing_step(self, step: int) -> Iterator[None]:
+        """Make ``session.step`` show boundary ``step`` to the script's code in the block.
+
+        The script's code can't be passed a step, as ftrain's own is.  :attr:`step` does not change.
+        """
+        self._shown_step = step
+        try:
+            yield
+        finally:
+            self._shown_step = None
 
     def follow_trainer(self, step: int) -> None:
         """Count on from another run's or trainer's last ``step``."""
@@ -135,9 +154,16 @@ class RunState:
     @property
     def finished(self) -> bool:
         """Whether ``total_steps`` or ``total_updates`` are done."""
+        # Every step reads this several times, so it avoids a call of finished_at().
         if self.total_updates is not None and self.known_updates() >= self.total_updates:
             return True
         return self.total_steps is not None and self.step >= self.total_steps
+
+    def finished_at(self, step: int) -> bool:
+        """Return what :attr:`finished` is at boundary ``step``, with the updates so far."""
+        if self.total_updates is not None and self.known_updates() >= self.total_updates:
+            return True
+        return self.total_steps is not None and step >= self.total_steps
 
     @property
     def has_limit(self) -> bool:
@@ -155,13 +181,15 @@ class RunState:
         return self.updates
 
     def describe(
-        self, fleet: Mapping[str, Any], *, quick: bool = False
+        self, fleet: Mapping[str, Any], *, step: int | None = None, quick: bool = False
     ) -> tuple[tuple[StateTensor, ...], SmallState]:
         """The live tensors, and everything else encoded; ``fleet`` is the strategy's state.
 
         ``quick``: the boundary is unlikely to be saved, so only what the next step may change is
         copied.  Ask :meth:`confirms` before saving it.
         """
+        if step is None:
+            step = self.step
         # A part of the data is not taken from other replica groups, nor are its tensors.
         tensors, state = self.training.describe(self.data.keeps_own, quick=quick)
         small = {
@@ -170,9 +198,9 @@ class RunState:
             "data": self.data.state(),
             "dataset": self.dataset.state(),
             "buckets": self.ddp.orders,
-            "step": self.step,
+            "step": step,
             "updates": self.updates,
-            "odd_loss": self.loss.odd(self.step),
+            "odd_loss": self.loss.odd(step),
             "spikes": self.spikes(),
             "world": [self.training.rank, self.training.world_size],
             "fleet": fleet,
@@ -180,9 +208,9 @@ class RunState:
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
             regrouping.STATE_KEY: self.seeding.encoded,
-            history.STATE_KEY: self.sizes.state(quick=quick),
+            history.STATE_KEY: self.sizes.state(step, quick=quick),
         }
-        if record := self.training.owner.state():
+        if record := self.training.owner.state(step):
             small["experiment"] = record
         if streak := self.overflows():
             small[overflows.STATE_KEY] = streak
@@ -401,13 +429,15 @@ class Boundary:
         return cls(step, tensors, small, collectives, writes, write_counts(tensors))
 
     @classmethod
-    def quick(cls, run: RunState, fleet: Mapping[str, Any], collectives: int) -> Boundary:
+    def quick(
+        cls, run: RunState, step: int, fleet: Mapping[str, Any], collectives: int
+    ) -> Boundary:
         """The boundary that ``run`` has just reached, with a quick description."""
-        tensors, small = run.describe(fleet, quick=True)
+        tensors, small = run.describe(fleet, step=step, quick=True)
         witnesses = run.training.write_witnesses()
         changes = run.training.layout_changes
         versions = write_counts(witnesses)
-        return cls(run.step, tensors, small, collectives, None, versions, changes, witnesses)
+        return cls(step, tensors, small, collectives, None, versions, changes, witnesses)
 
     def written(self) -> str:
         """The name of a tensor that torch has seen written since, or that is gone; or ""."""

@@ -216,9 +216,10 @@ class SnapshotTaker:
         return alone and self._run.training.layout_seems_current()
 
     def _describe_quickly(self, collectives: int) -> None:
+        run = self._run
         try:
             with labelled("describe_state"):
-                boundary = Boundary.quick(self._run, self._strategy.state(), collectives)
+                boundary = Boundary.quick(run, run.step, self._strategy.state(), collectives)
         except TensorGoneError:
             # A full description reports the error.
             self._try_describing(collectives)
@@ -353,21 +354,25 @@ class SnapshotTaker:
         run = self._run
         aside = self.boundaries.set_aside()
         if after_update and self._status.in_lockstep:
-            run.step += 1
-            try:
-                boundary = self._description_for_later()
-            finally:
-                run.step -= 1
-                run.described = None
-            aside.reached(boundary.step, accumulated=False, updated=True, skipped=False)
-            aside.describe(boundary.step, boundary)
+            step = run.step + 1
+            boundary = self._describe_open_step(step)
+            aside.reached(step, accumulated=False, updated=True, skipped=False)
+            aside.describe(step, boundary)
         return aside
 
-    def _description_for_later(self) -> Boundary:
-        if self._can_describe_quickly():
-            return Boundary.quick(self._run, self._strategy.state(), -1)
-        described = self._run.describe(self._strategy.state())
-        return Boundary.now(self._run.step, *described, -1, self._strategy.connected)
+    def _describe_open_step(self, step: int) -> Boundary:
+        """Describe the live state as boundary ``step``, the end of the step that is still open."""
+        run = self._run
+        try:
+            # A state_dict() of the script may read session.step.
+            with run.showing_step(step):
+                if self._can_describe_quickly():
+                    return Boundary.quick(run, step, self._strategy.state(), -1)
+                tensors, small = run.describe(self._strategy.state(), step=step)
+                return Boundary.now(step, tensors, small, -1, self._strategy.connected)
+        finally:
+            # The run has not reached this boundary, so nothing else may use the description.
+            run.described = None
 
     def take_up(self, aside: Boundaries[Boundary]) -> None:
         """Save from the boundaries that :meth:`set_aside` has returned, and from no later ones."""

@@ -186,12 +186,12 @@ class Experiment(Owner):
         if in_step or self._run.step > self._first_step:
             self.record = replace(self.record, ended=True)
 
-    def state(self) -> bytes:
+    def state(self, step: int) -> bytes:
         """See :meth:`Owner.state`."""
-        if self._run.finished and self._run.step > self._first_step:  # the limit may yet be raised
+        if self._run.finished_at(step) and step > self._first_step:  # the limit may yet be raised
             return records.encode([*self.earlier, replace(self.record, ended=True)])
         record = self.record
-        if self.call is None and self._own is not None and self._run.step == self._first_step:
+        if self.call is None and self._own is not None and step == self._first_step:
             record = self._own  # nothing was trained with this launch's settings
         if self._encoded is None or self._encoded[0] is not record:
             self._encoded = record, records.encode([*self.earlier, record])

@@ -99,7 +99,7 @@ class ResizeCheck(StepObserver):
 
     def close(self) -> None:
         """Let go of the lifecycle."""
-        self._sizes.measure = lambda: None
+        self._sizes.measure = lambda step: None
         if self._passes is not None:
             self._passes.close()
 
@@ -119,7 +119,7 @@ class ResizeCheck(StepObserver):
 
     # ---- observing
 
-    def _measure(self) -> Update | None:
+    def _measure(self, step: int) -> Update | None:
         skips, run = self._lifecycle.skips, self._run
         if not skips.update_steps:
             return None
@@ -127,7 +127,7 @@ class ResizeCheck(StepObserver):
         if self._passes is not None:
             return Update(skips.update_steps, self._passes.most * groups)
         # An epoch's last update may be shorter.
-        newest = (Skip(run.step - back, skips.update_steps) for back in (1, 2))
+        newest = (Skip(step - back, skips.update_steps) for back in (1, 2))
         batches = max(map(skips.batches_in, newest))
         samples = max(skips.source().global_batch(groups), groups)
         return Update(skips.update_steps, batches * samples, in_samples=samples > groups)
@@ -162,7 +162,7 @@ class ResizeCheck(StepObserver):
 
     def _remedy(self, check: Check) -> str:
         constant_batch = bool(self._generation.environment.config.launch.global_accumulation)
-        after = self._measure() or Update()
+        after = self._measure(self._run.step) or Update()
         return wording.remedy(check.update_before, after, constant_batch=constant_batch)
 
     # ---- reporting
@@ -176,7 +176,7 @@ class ResizeCheck(StepObserver):
         if not (self._scheduled or check.returns):
             jump = rules.jump(check.rates, self._growth(check))
         rates = jump or rules.first_change(check.rates) or (None, None)
-        before, after = check.update_before, self._measure() or Update()
+        before, after = check.update_before, self._measure(self._run.step) or Update()
         effect = rules.ResizeEffect(
             step=check.step - self._run.step_offset,
             world_size=self._run.training.world_size,

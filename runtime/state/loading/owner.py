@@ -56,6 +56,6 @@ class Owner:
     def joined(self, *, moved: bool) -> None:
         """The rank is in its fleet, if it has one, whose state may have ``moved`` its step."""
 
-    def state(self) -> bytes:
-        """What a snapshot records of its owner."""
+    def state(self, step: int) -> bytes:
+        """Return what the snapshot of boundary ``step`` records of its owner."""
         return b""

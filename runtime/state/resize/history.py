@@ -71,7 +71,7 @@ class SizeHistory:
         steps, updates = (None if one in (None, math.inf) else float(one or 0) for one in limits)
         self.size = Size(limits=(steps, updates))
         self.resize: SizeChange | None = None  # of the newest restore
-        self.measure: Callable[[], Update | None] = lambda: None
+        self.measure: Callable[[int], Update | None] = lambda step: None
         self._ranks = ranks
         self._encoded: tuple[Size, bytes] | None = None
 
@@ -79,9 +79,9 @@ class SizeHistory:
         """Change what the next snapshots record."""
         self.size = replace(self.size, **fields)
 
-    def state(self, *, quick: bool) -> bytes:
-        """The encoded record; ``quick``: without a new look at the updates."""
-        if not quick and (update := self.measure()) and update != self.size.update:
+    def state(self, step: int, *, quick: bool) -> bytes:
+        """The encoded record at boundary ``step``; ``quick``: without a new look at the updates."""
+        if not quick and (update := self.measure(step)) and update != self.size.update:
             self.change(update=update)
         if self._encoded is None or self._encoded[0] is not self.size:
             self._encoded = self.size, msgspec.msgpack.encode(self.size)

@@ -42,7 +42,7 @@ class Job:
 
     def quick(self):
         assert self.training.layout_seems_current()
-        return Boundary.quick(self.run, {}, -1)
+        return Boundary.quick(self.run, self.run.step, {}, -1)
 
     def accepts(self, boundary):
         return not boundary.written() and self.run.confirms(boundary)

@@ -1,5 +1,6 @@
 """The rules of the lifecycle's parts, each without a lifecycle or a Session."""
 
+import contextlib
 import math
 from types import SimpleNamespace
 from unittest import mock
@@ -7,10 +8,14 @@ from unittest import mock
 import pytest
 import torch
 
+from ftrain.checkpoint.capture.late_tree import packed
+from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.state.run_state import Boundary
+from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.run_state import Boundary, RunState
+from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.bad_state import BadStateGuard
 from ftrain.runtime.step.budget.bookkeeping import BookkeepingTimer
@@ -67,6 +72,7 @@ class Snapshots:
         self.run.ddp.joining = False
         self.run.describe.return_value = (), b""
         self.run.training.write_witnesses.return_value = ()
+        self.run.showing_step.return_value = contextlib.nullcontext()
         self.run.followed = lambda boundary: boundary
         self.status = StepStatus(Stage.BETWEEN_STEPS, generation_open=True, steps_done=10)
         self.loop = LoopSettings()
@@ -174,6 +180,37 @@ def test_setting_aside_changes_nothing_until_it_is_taken_up():
     one.taker.take_up(aside)
     one.taker.keep_last()
     assert one.saved == [11]
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_the_end_of_an_open_step_is_described_without_counting_the_step(quick):
+    class Progress:
+        def state_dict(self):
+            return {"script_step": run.script_step, "counted": run.step}
+
+        def load_state_dict(self, state):
+            pass
+
+    model = torch.nn.Linear(2, 1)
+    optimizers = {"optim": torch.optim.SGD(model.parameters())}
+    training = TrainingState({"model": model}, optimizers, {"progress": Progress()}, 0)
+    run = RunState(training, open_data([0, 1], 0, 0), None)
+    run.step, run.step_offset = 10, 3
+    training.end_set_up()
+    run.describe({})
+    training.layout_seems_current = lambda: quick
+    training.owner.state = lambda step: str(step).encode()
+    run.sizes.measure = mock.Mock(return_value=None)
+    taker = Snapshots().taker
+    taker._run = run
+    taker._strategy.state.return_value = {}
+
+    boundary = taker.set_aside(after_update=True).pending
+    small = decode_tree(bytes(packed(boundary.small)))
+    assert (boundary.step, small["step"], small["experiment"]) == (11, 11, b"11")
+    assert small["state"]["objects"]["progress"] == {"script_step": 8, "counted": 10}
+    assert run.sizes.measure.mock_calls == ([] if quick else [mock.call(11)])
+    assert (run.step, run.script_step, run.described) == (10, 7, None)
 
 
 class Hooked:
