@@ -16,7 +16,7 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.backends.standalone import LocalSlots
+from ftrain.runtime.step.backends.rank_file import LocalSlots
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "examples" / "llama"))
 import train as example

@@ -247,7 +247,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "recovery.sightings": ("recovery.injection.job_view",),
     "recovery.strikes": ("recovery.injection.actions",),
     "recovery.victims": ("recovery.injection.targets",),
-    "runtime.alone": ("runtime.step.backends.standalone",),
+    "runtime.alone": ("runtime.step.backends.standalone", "runtime.step.backends.rank_file"),
     "runtime.base.failures": ("runtime.script.frames", "runtime.script.loop"),
     "runtime.base.framework_packages": (),  # it had no class or function
     "runtime.boundary": ("runtime.state.run_state",),
@@ -302,6 +302,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.state.user.kept_objects": ("runtime.script.functions", "runtime.script.bytecode"),
     "runtime.state.user.loop_variables": ("runtime.script.frames",),
     "runtime.state.values.walker": ("runtime.script.objects", "runtime.script.functions"),
+    "runtime.step.backends.standalone": ("runtime.step.backends.rank_file",),
     "runtime.step.lifecycle": ("runtime.step.generation", "runtime.step.optimizer_hooks"),
     "runtime.step.restore": ("runtime.step.restore.restorer",),
     "runtime.torch_interfaces": ("runtime.base.patching.catalog",),

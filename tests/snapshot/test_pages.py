@@ -17,7 +17,7 @@ from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.host.numa import memory_nodes
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.launch.cli import doctor
-from ftrain.runtime.step.backends.standalone import LocalSlots
+from ftrain.runtime.step.backends.rank_file import LocalSlots
 from ftrain.snapshot import client, memory, pages
 from ftrain.snapshot.fetcher import Fetcher
 from ftrain.snapshot.memory import Region

@@ -6,4 +6,6 @@ as the coordinator does otherwise.
 
 - ``snapshots.py``: the ``Backend`` interface, and the backend that uses the snapshot manager.
 - ``standalone.py``: the backend that writes checkpoints from the rank itself.
+- ``rank_file.py``: writes one rank's file for that backend.
+- ``directory_guard.py``: locks and claims the directories of a run without a launcher.
 """

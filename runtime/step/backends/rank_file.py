@@ -1,0 +1,211 @@
+"""Writes one rank's file of a checkpoint, for the standalone backend."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+
+from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.capture.live_parts import live_parts
+from ftrain.checkpoint.capture.slots import FinishRequest
+from ftrain.checkpoint.device import gpus_of, pin_or_warn
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.pinning import PinnedPieces
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.tensors import StateTensor, plan_image
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import MemoryShortError
+from ftrain.comms.host.host_memory import host_memory
+from ftrain.comms.protocol.messages import Held, VersionId
+from ftrain.runtime.state.tensors.sharding import GroupView
+from ftrain.snapshot.memory import map_undumped
+from ftrain.snapshot.pages import SpillCheck, place_mapping
+from ftrain.snapshot.protocol.memory_plan import LARGE_STATE
+
+
+class LocalSlots:
+    """Gives the capture engine one buffer in this process, in place of a snapshot manager's."""
+
+    def __init__(self, note: Callable[[str], None] = lambda text: None) -> None:
+        self._note = note
+
+        # The capture engine reads why a slot was refused.  This class never refuses one.
+        self.denied = ""
+
+        # The snapshot in the buffer, and its summary, which is None until it is complete.
+        self.image: memoryview | None = None
+        self.held: Held | None = None
+
+        # The buffer's memory, the GPUs that copy to it, and its pinning for those.
+        self._map: mmap.mmap | None = None
+        self.gpus: Sequence[torch.device] | None = None
+        self._pinned: PinnedPieces | None = None
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the buffer; 0 if there is none."""
+        return 0 if self._map is None else len(self._map)
+
+    def sealed_image(self) -> memoryview | None:
+        """Return the snapshot in the buffer if it is complete, and otherwise None."""
+        return None if self.held is None else self.image
+
+    def reserve(self, image_bytes: int) -> None:
+        """Make room for a snapshot of this size, or raise MemoryShortError."""
+        if self._map is None or len(self._map) < image_bytes:
+            self.close()
+            try:
+                self._map = map_undumped(-1, image_bytes)
+            except OSError as error:
+                raise MemoryShortError(
+                    f"no memory for a copy of the training state ({image_bytes} bytes): {error}"
+                ) from None
+            place_mapping(self._map)
+
+    def begin(self, version: VersionId, wait_s: float | None = None) -> memoryview | None:
+        """Return the buffer for a new snapshot, or None if none is reserved."""
+        if self._map is None:
+            return None
+        self.image = memoryview(self._map)
+        self.held = None
+        return self.image
+
+    def enter(self) -> None:
+        """Pin the buffer for fast GPU copies; otherwise pages are allocated on first write."""
+        if self._map is not None and self._pinned is None:
+            pin = partial(pin_or_warn, gpus=self.gpus, warn=self._note)
+            self._pinned = PinnedPieces(memoryview(self._map), pin)
+            self._pinned.pin_all()
+
+    def close(self) -> None:
+        """Unpin and drop the buffer."""
+        if self._pinned is not None:
+            self._pinned.release()
+        self._pinned = None
+        self._map = None
+        self.image = None
+        self.held = None
+
+    def enter_more(self) -> bool:
+        """Return False: there is no further slot to prepare."""
+        return False
+
+    def begun(self, version: VersionId) -> None:
+        """Do nothing: there is no snapshot manager to notify."""
+
+    def sealed(self, version: VersionId, held: Held) -> None:
+        """Record that the snapshot in the buffer is complete."""
+        self.held = held
+
+    def fileno(self) -> int:
+        """Return -1: there is no connection to a snapshot manager."""
+        return -1
+
+    def poll(self) -> FinishRequest | None:
+        """Return None: no request to finish another rank's snapshot ever arrives."""
+        return None
+
+    def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
+        """Do nothing, since :meth:`poll` returns no request."""
+
+
+class RankFileWriter:
+    """Writes this rank's files, from a copy of its state in host memory if there is room for one.
+
+    Otherwise it *streams*: it reads the live tensors piece by piece.  Once it has had to stream,
+    it does so for all later files.
+
+    Args:
+        streams: it is known already that there is no room for a copy.
+    """
+
+    def __init__(
+        self, environment: RankEnvironment, note: Callable[[str], None], *, streams: bool
+    ) -> None:
+        self._environment = environment
+        self._note = note
+        self._streams = streams
+
+        # The ranks among which the writing of replicated tensors is divided: all of them.
+        world_size = environment.world_size
+        self._group = GroupView(environment.rank, world_size, 0, tuple(range(world_size)))
+
+        # The buffer for the copy, and the engine that fills it.  Both are kept between files.
+        self._slots = LocalSlots(note)
+        self._engine: CaptureEngine | None = None
+
+    def write(
+        self,
+        store: DurableStore,
+        fence: int,
+        identity: Callable[[VersionId, int], ImageIdentity],
+        version: VersionId,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+    ) -> bool:
+        """Write the file of checkpoint ``version``; ``identity`` makes the names in its header.
+
+        Returns False if the state could not be copied, and :meth:`statistics` then has the reason.
+        An error of the store is raised.
+        """
+        rank = self._environment.rank
+        chunk_bytes = self._environment.config.snapshot.chunk_bytes
+        plan = plan_image(tensors, self._group.share, 0, chunk_bytes)
+        if self._streams or not self._has_room_for_copy(plan.total_bytes):
+            self._streams = True
+            self.close()
+            stream = partial(store.write_tensors, fence, identity(version, rank), plan)
+            store.with_room(lambda: stream(live_parts(plan, tensors), bytes(small)), self._note)
+            return True
+
+        if self._engine is None:
+            self._engine = CaptureEngine(
+                self._slots,
+                identity,
+                self._group.share,
+                rank=rank,
+                chunk_bytes=chunk_bytes,
+                compare=False,
+                local_ranks=self._environment.local_world_size,
+                on_note=self._note,
+            )
+        self._slots.gpus = gpus_of(entry.tensor for entry in tensors)
+        # If this copy fails, the previous checkpoint's must not be taken for it.
+        self._slots.held = None
+        self._engine.start(version, tensors, small, collectives)
+        self._engine.barrier(float("inf"))
+        self._engine.drain(float("inf"))
+        image = self._slots.sealed_image()
+        if image is None:
+            return False
+        store.with_room(partial(store.write_image, fence, version, rank, image), self._note)
+        return True
+
+    def _has_room_for_copy(self, copy_bytes: int) -> bool:
+        """Whether the host has memory for a copy of this size in each of its ranks."""
+        local_ranks = self._environment.local_world_size
+        share_max = self._environment.config.snapshot.memory_share_max
+        more_bytes = (copy_bytes - self._slots.nbytes) * local_ranks
+        memory = host_memory()
+        # The copy is kept for the next checkpoint, so the job would never get a large one back.
+        if copy_bytes * local_ranks > LARGE_STATE * memory.limit_bytes:
+            return False
+        if more_bytes > share_max * memory.free_bytes:
+            return False
+        return not SpillCheck().is_expected(more_bytes)
+
+    def statistics(self) -> CaptureStatistics:
+        """Return what the copies have cost since the buffer was last released."""
+        return self._engine.statistics() if self._engine is not None else CaptureStatistics()
+
+    def close(self) -> None:
+        """Release the buffer and the engine.  A later :meth:`write` makes new ones."""
+        if self._engine is not None:
+            self._engine.close()
+            self._engine = None
+        self._slots.close()
