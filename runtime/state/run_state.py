@@ -40,20 +40,40 @@ from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.user_state import ValueCheck
 
-_PACKED_BYTES_MAX = 256 * 1024  # a larger small state is packed only when it is saved
+# Non-tensor state that is larger than this is packed into bytes only when it is saved.
+_PACKED_BYTES_MAX = 256 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """How far the script had trained before its Session."""
+    """How far the script had trained before it created its Session.
+
+    ``updates`` is None if the script has not said, and the optimizer's own count is then used.
+    """
 
     step: int
-    updates: int | None  # None: ask the optimizer
+    updates: int | None
     batches: int
 
 
 class RunState:
-    """The registered objects, and where the run stands: step, data position, RNG state."""
+    """Holds all that a snapshot saves: the registered objects, step, data position and RNG state.
+
+    :meth:`describe` collects it for a snapshot, and :meth:`load` puts it back.  The ``restored_``
+    fields keep parts of a loaded snapshot until the feature that owns them starts.
+
+    Attributes:
+        step: the completed steps of the run directory.  It counts on through a program's trainers.
+        step_offset: the step at which this Session or trainer began.  ``total_steps`` includes it.
+        inherited_step: the step whose snapshot is still the previous trainer's; -1 if none is.
+        updates: the steps with an optimizer update; None if an old checkpoint lacks that count.
+        ended: whether the loop has run to its end, be that set by a limit, the data or a trainer.
+        start: the progress that the script has declared.  Only a new run uses it.
+        left: how the script leaves its loop at this boundary (``step/loop_marks.py``).
+        unsaved_optimizer: a phrase for the first optimizer that has stepped unregistered.
+        unsaved_names: the values that carry over between steps, but are in no snapshot.
+        described: the result of the newest full :meth:`describe`, until the state changes.
+    """
 
     def __init__(
         self,
@@ -64,42 +84,56 @@ class RunState:
         data_stage: int = 0,
         total_updates: int | None = None,
     ) -> None:
+        # The registered objects, the data, and the script's own values in ``session.state``.
         self.training = training
         self.data = data
         self.dataset = DatasetWatch(data, training.objects, data_stage)
+        self.user: dict[str, Any] = {}
+
+        # The run's limits, and the record of how resizes have moved them.
         self.total_steps = total_steps
         self.total_updates = total_updates
         self.sizes = history.SizeHistory(training.world_size, (total_steps, total_updates))
         self.sizes.change(epoch_batches=known_batches(data.data))
-        self.loss = loss or LossWatch(0)  # each generation has its own
-        self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
+
+        # The run's progress.
+        self.step = 0
+        self.step_offset = 0
+        self.inherited_step = -1
+        self.updates: int | None = 0
+        self.ended = False
+        self.start: Start | None = None
+        self.left: dict[str, Any] | None = None
+        self.restored_left: dict[str, Any] | None = None
+        self._shown_step: int | None = None
+
+        # What the checks save.  Each generation replaces ``loss``, and the observers of loss spikes
+        # and of a loss scaler's overflows replace the functions that return their state.
+        self.loss = loss or LossWatch(0)
+        self.spikes: Callable[[], dict[str, Any]] = dict
+        self.overflows: Callable[[], dict[str, Any]] = dict
         self.restored_spikes: Mapping[str, Any] = {}
-        self.overflows: Callable[[], dict[str, Any]] = dict  # the updates that a scaler is skipping
         self.restored_overflows: Mapping[str, Any] = {}
+        self.restored_inventory: dict[str, Any] | None = None
         self.long_work = LongWork()
+        self.unsaved_optimizer = ""
+        self.unsaved_names: list[str] = []
+
+        # The state inside torch: DDP's buckets and communication hooks, and the compiled shapes.
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
         SHAPES.follow()
+
+        # ``random`` is the restored RNG state.  It is applied only when the loop starts, because
+        # setup code may still draw numbers.  ``epoch_random`` is the state as the epoch began.
+        self.seeding = regrouping.Seeding(training.batch_group, self.user)
+        self.random: dict[str, Any] | None = None
+        self.epoch_random: dict[str, Any] | None = None
+
+        # The newest description, and what describe() remembers between calls.
+        self.described: tuple[tuple[StateTensor, ...], SmallState] | None = None
         self._check = ValueCheck()
         self._has_large_tree = False
-        self.step = 0  # of the run, in which each of a program's trainers counts on
-        self._shown_step: int | None = None
-        self.start: Start | None = None  # applies to a new run only
-        self.step_offset = 0  # that minus the Session's own steps; total_steps includes it
-        self.ended = False  # its loop has come to its end, also if the data or a trainer set that
-        self.inherited_step = -1  # whose snapshot is the previous trainer's
-        self.updates: int | None = 0  # steps with an optimizer update; None: not known
-        self.user: dict[str, Any] = {}  # session.state
-        self.seeding = regrouping.Seeding(training.batch_group, self.user)
-        self.unsaved_optimizer = ""  # describes the first that has trained without being registered
-        self.restored_inventory: dict[str, Any] | None = None  # until the restart check takes it
-        self.left: dict[str, Any] | None = None  # how the script leaves its loop at this boundary
-        self.restored_left: dict[str, Any] | None = None  # until the loop begins
-        self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
-        # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
-        self.random: dict[str, Any] | None = None
-        self.epoch_random: dict[str, Any] | None = None  # when epochs() yielded the current epoch
-        self.described: tuple[tuple[StateTensor, ...], SmallState] | None = None  # until it changes
 
     @property
     def own_step(self) -> int:
@@ -125,31 +159,34 @@ class RunState:
             self._shown_step = None
 
     def follow_trainer(self, step: int) -> None:
-        """Count on from another run's or trainer's last ``step``."""
+        """Continue the step count from ``step``, the last one of another run or trainer."""
         if step:
             if self.restored_left is not None and self.restored_left["step"] == self.step:
                 self.restored_left = self.restored_left | {"step": step}
-            self.step = self.inherited_step = step
-            self.restored_spikes, self.restored_overflows, self.restored_inventory = {}, {}, None
+            self.step = step
+            self.inherited_step = step
+            self.restored_spikes = {}
+            self.restored_overflows = {}
+            self.restored_inventory = None
 
     def follow_size(self, small: Mapping[str, Any], own_step: int, *, in_launch: bool) -> None:
-        """Before ``small`` is restored: move the limits and schedules that follow the ranks."""
-        before = self.sizes.size.shifts
+        """Adapt the limits and schedules to the number of ranks, before ``small`` is restored."""
+        old_step_shift, old_update_shift = self.sizes.size.shifts
         self.sizes.load(small, own_step, in_launch=in_launch)
         self.training.hyperparameters.resize = self.sizes.resize
-        steps, updates = self.sizes.size.shifts
+        step_shift, update_shift = self.sizes.size.shifts
         if self.total_steps is not None:
-            self.total_steps += steps - before[0]
+            self.total_steps += step_shift - old_step_shift
         if self.total_updates is not None:
-            self.total_updates += updates - before[1]
+            self.total_updates += update_shift - old_update_shift
 
     def end_at(self, own_step: int) -> None:
-        """A trainer has counted the steps that are left after a resize."""
+        """Move ``total_steps`` to ``own_step``, which a trainer has calculated after a resize."""
         assert self.total_steps is not None
-        more = own_step + self.step_offset - self.total_steps
-        steps, updates = self.sizes.size.shifts
-        self.sizes.change(shifts=(steps + more, updates))
-        self.total_steps += more
+        added_steps = own_step + self.step_offset - self.total_steps
+        step_shift, update_shift = self.sizes.size.shifts
+        self.sizes.change(shifts=(step_shift + added_steps, update_shift))
+        self.total_steps += added_steps
 
     @property
     def finished(self) -> bool:
@@ -171,7 +208,7 @@ class RunState:
         return self.total_steps is not None or self.total_updates is not None
 
     def known_updates(self) -> int:
-        """:attr:`updates`; raises StateError if the run's first checkpoints did not have them."""
+        """Return :attr:`updates`, or raise StateError if the run's first checkpoints lacked it."""
         if self.updates is None:
             raise StateError(
                 "this run was started by a version of ftrain that did not count optimizer updates, "
@@ -183,14 +220,17 @@ class RunState:
     def describe(
         self, fleet: Mapping[str, Any], *, step: int | None = None, quick: bool = False
     ) -> tuple[tuple[StateTensor, ...], SmallState]:
-        """The live tensors, and everything else encoded; ``fleet`` is the strategy's state.
+        """Return the live tensors, and a copy of all other state.
 
-        ``quick``: the boundary is unlikely to be saved, so only what the next step may change is
-        copied.  Ask :meth:`confirms` before saving it.
+        Args:
+            fleet: the replica strategy's state.
+            step: the boundary that the state belongs to, if that is not :attr:`step`.
+            quick: the boundary is unlikely to be saved, so only what the next step may change is
+                copied.  Ask :meth:`confirms` before saving it.
         """
         if step is None:
             step = self.step
-        # A part of the data is not taken from other replica groups, nor are its tensors.
+        # Registered objects that are part of the data are never taken from other replica groups.
         tensors, state = self.training.describe(self.data.keeps_own, quick=quick)
         small = {
             "state": state,
@@ -210,20 +250,26 @@ class RunState:
             regrouping.STATE_KEY: self.seeding.encoded,
             history.STATE_KEY: self.sizes.state(step, quick=quick),
         }
-        if record := self.training.owner.state(step):
+        # Most runs have few of these entries, so the empty ones are left out.
+        record = self.training.owner.state(step)
+        if record:
             small["experiment"] = record
-        if streak := self.overflows():
-            small[overflows.STATE_KEY] = streak
-        if kept := KEPT.state():
+        overflow_streak = self.overflows()
+        if overflow_streak:
+            small[overflows.STATE_KEY] = overflow_streak
+        kept = KEPT.state()
+        if kept:
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
-        if shapes := SHAPES.state():
+        shapes = SHAPES.state()
+        if shapes:
             small["compiled_shapes"] = shapes
         if self.unsaved_optimizer:
             small["unsaved_optimizer"] = self.unsaved_optimizer
         if self.left:
             small["left"] = self.left
-        if work := self.long_work.state():
-            small["long_work"] = work
+        long_work = self.long_work.state()
+        if long_work:
+            small["long_work"] = long_work
         if quick:
             return tensors, LateTree.take(small)
         encoded: SmallState
@@ -236,8 +282,8 @@ class RunState:
         return self.described
 
     def confirms(self, boundary: Boundary) -> bool:
-        """Whether the tensors that a quick description has listed were the live ones."""
-        if boundary.layout_changes is None:
+        """Whether ``boundary`` lists the right tensors.  A quick one has reused an older list."""
+        if not boundary.is_quick:
             return True
         try:
             self.training.layout()
@@ -246,30 +292,40 @@ class RunState:
         return self.training.layout_changes == boundary.layout_changes
 
     def followed(self, boundary: Boundary) -> Boundary:
-        """``boundary`` with the tensors that the script has moved since, at their new places."""
-        if not any(one.gone for one in boundary.tensors):
+        """Return ``boundary`` with each tensor that the script has moved at its new place."""
+        if not any(tensor.gone for tensor in boundary.tensors):
             return boundary
-        identity, live = attrgetter("name", "shape", "dtype"), {}
-        with suppress(TensorGoneError):  # the backend reports it, together with the other ranks
-            live = {identity(one): one for one in self.training.describe(self.data.keeps_own)[0]}
-        tensors = (live.get(identity(one), one) if one.gone else one for one in boundary.tensors)
-        return replace(boundary, tensors=tuple(tensors))
+        identity = attrgetter("name", "shape", "dtype")
+        live = {}
+        # The backend reports a tensor that stays missing, together with the other ranks.
+        with suppress(TensorGoneError):
+            live_tensors, _ = self.training.describe(self.data.keeps_own)
+            live = {identity(tensor): tensor for tensor in live_tensors}
+        tensors = tuple(
+            live.get(identity(tensor), tensor) if tensor.gone else tensor
+            for tensor in boundary.tensors
+        )
+        return replace(boundary, tensors=tensors)
 
     def discard_step(self) -> None:
-        """Before a restore over live state: drop what a new process would not have."""
+        """Drop the gradients and the description, before a restore over the live state."""
         self.described = None
         for parameter in self.training.named_parameters().values():
             parameter.grad = None
 
     def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
-        """Continue from a snapshot whose registered objects are restored already."""
+        """Load a snapshot's non-tensor state, after the registered objects have been restored.
+
+        ``note`` shows the user how this run differs from the saved one.
+        """
         rank = self.training.rank
         if IMPORTED in small:
             if rank == 0:
                 note(telling(small[IMPORTED]))
             return
         self.seeding.load(small)
-        # Ranks without a process group can't compare their generators, so each new one is apart.
+        # Without a process group the ranks can't compare their generators.  So each rank that the
+        # saved run did not have gets random numbers of its own.
         is_new = rank >= small["world"][1] and not self.seeding.is_pending
         self._load_own(small, partial(newcomer_random_state, rank=rank) if is_new else None)
         same_ranks = small["world"] == [rank, self.training.world_size]
@@ -281,7 +337,8 @@ class RunState:
             # After a resize, another rank may have loaded the state of one with other data.
             if same_ranks or rank == 0:
                 note(text)
-                if (launcher := rank_process.launcher()) is not None:
+                launcher = rank_process.launcher()
+                if launcher is not None:
                     launcher.report_dataset(text)
 
         if not self.dataset.load(small, report):
@@ -291,29 +348,37 @@ class RunState:
         self.restored_spikes = small.get("spikes", {})
         self.restored_overflows = small.get(overflows.STATE_KEY, {})
         self._load_position(small)
-        trains_on = self.training.owner.is_trainer or not self.finished
-        may_be_ignored = trains_on and not self.training.owner.checks_new_values
-        if rank == 0 and may_be_ignored and self.training.hyperparameters.message:
-            note(self.training.hyperparameters.message)
-        for text in self.training.hyperparameters.resize_notices if rank == 0 and trains_on else ():
-            note(text)
         self.unsaved_optimizer = small.get("unsaved_optimizer", "")
-        if rank == 0 and self.unsaved_optimizer:
-            note(
-                f"step {self.step} is restored without {self.unsaved_optimizer}, which was not "
-                f"registered, so this run differs from an uninterrupted one: {STAGES_ADVICE}"
-            )
-        has_scale = "scaler" in small["state"]["objects"]
-        if rank == 0 and "scaler" in self.training.objects and not has_scale:
-            note("the saved run has no loss scale, so the GradScaler starts at its initial one")
+        self._tell_differences(small, note)
         if same_ranks:
             self.hooks.restored = small.get("hooks", {})
             SHAPES.load(small.get("compiled_shapes", b""))
         elif rank == 0 and small.get("hooks"):
             note("the number of ranks has changed, so DDP's communication hook is reset")
 
+    def _tell_differences(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
+        """On rank 0, tell the user of changed hyperparameters and of state that was not saved."""
+        owner = self.training.owner
+        hyperparameters = self.training.hyperparameters
+        will_train = owner.is_trainer or not self.finished
+        edits_may_be_ignored = will_train and not owner.checks_new_values
+        if self.training.rank != 0:
+            return
+        if edits_may_be_ignored and hyperparameters.message:
+            note(hyperparameters.message)
+        if will_train:
+            for text in hyperparameters.resize_notices:
+                note(text)
+        if self.unsaved_optimizer:
+            note(
+                f"step {self.step} is restored without {self.unsaved_optimizer}, which was not "
+                f"registered, so this run differs from an uninterrupted one: {STAGES_ADVICE}"
+            )
+        if "scaler" in self.training.objects and "scaler" not in small["state"]["objects"]:
+            note("the saved run has no loss scale, so the GradScaler starts at its initial one")
+
     def continue_random(self, position: DataPosition) -> None:
-        """On all ranks, as the loop starts: give the generators their restored states."""
+        """Give the generators their restored states.  All ranks call it as the loop starts."""
         assert self.random is not None
         self.seeding.regroup_data(position)
         random, self.epoch_random = self.seeding.regroup(self.random, self.epoch_random)
@@ -322,7 +387,8 @@ class RunState:
 
     def _note_differences(self, small: Mapping[str, Any]) -> None:
         """Record how this run differs from the saved one, for the restart check."""
-        training, (rank, world_size) = self.training, small["world"]
+        training = self.training
+        rank, world_size = small["world"]
         if "inventory" in small and rank == training.rank:
             position = {"step": small["step"], "world_size": world_size}
             self.restored_inventory = small["inventory"] | position
@@ -330,13 +396,14 @@ class RunState:
             NOTES.append(Note(Severity.CHANGED, "the number of ranks"))
         if training.hyperparameters.message and training.hyperparameters.overridden:
             NOTES.append(Note(Severity.CHANGED, "the hyperparameters"))
-        if lost := small.get("unsaved_optimizer"):
-            NOTES.append(Note(Severity.UNKNOWN, f"the state of {lost}"))
+        unsaved_optimizer = small.get("unsaved_optimizer")
+        if unsaved_optimizer:
+            NOTES.append(Note(Severity.UNKNOWN, f"the state of {unsaved_optimizer}"))
         if "scaler" in training.objects and "scaler" not in small["state"]["objects"]:
             NOTES.append(Note(Severity.CHANGED, "the loss scale"))
 
     def load_buckets(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
-        """After :meth:`load`, on every rank: restore DDP's bucket layout, which is a collective."""
+        """Restore DDP's bucket layout.  It is a collective, which follows :meth:`load`."""
         same_ranks = small.get("world") == [self.training.rank, self.training.world_size]
         if same_ranks and not self.ddp.restore(small["buckets"]):
             NOTES.append(Note(Severity.POSSIBLE, "DDP's bucket layout"))
@@ -357,59 +424,79 @@ class RunState:
         """
         small = decode_tree(encoded, self.training.device)
         for name, value in self.training.objects.items():
-            if self.data.keeps_own(value):  # a sampler or dataset that is registered as well
+            # A sampler or dataset that is registered as an object keeps this group's position.
+            if self.data.keeps_own(value):
                 small["state"]["objects"][name] = value.state_dict()
         if optimizer_state:
             self.training.load_small(small["state"], from_peer=True)
         else:
             self.training.reload_small({**small["state"], "state_dict": {}})
-        if self.random is None or self.step != small["step"]:  # else this rank's own is current
+        # A rank that has just restored the same step keeps its own RNG state and values.
+        if self.random is None or self.step != small["step"]:
             self.seeding.cancel()
             number = mix(group, small["step"], 0 if alike else self.data.shard)
             self._load_own(small, partial(derived_random_state, number=number))
         if alike or self.data.follows_steps:
             self.data.load_from_peer(small["data"])
         self.dataset.follow_peer(small)
-        if small["step"] < self.step:  # against its own later losses, the next one would be a spike
+        # Compared with this group's later losses, that of an earlier step would look like a spike.
+        if small["step"] < self.step:
             self.restored_spikes = {}
         self._load_position(small)
         fleet: Mapping[str, Any] = small["fleet"]
         return fleet
 
     def _load_own(self, small: Mapping[str, Any], derive: Callable[[Any], Any] | None) -> None:
-        """Load what differs between ranks.  ``derive`` makes RNG state that nobody else has."""
-        self.random, self.epoch_random = (
-            state if state is None or derive is None else derive(state)
-            for state in (small["random"], small.get("epoch_random"))
-        )
-        self.user.clear()  # in place: the script may hold a reference
+        """Load the state that differs between ranks: the RNG state and the script's own values.
+
+        If ``small`` is another rank's, ``derive`` turns its RNG state into one that no other has.
+        """
+
+        def own(random: Any) -> Any:
+            return random if random is None or derive is None else derive(random)
+
+        self.random = own(small["random"])
+        self.epoch_random = own(small.get("epoch_random"))
+        # The dict is changed in place, because the script may hold a reference to it.
+        self.user.clear()
         self.user.update(small.get("session.state", {}))
         KEPT.load(small.get("kept", {}), self.training.device)
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
+        """Load the counts of steps and updates."""
         self.step = small["step"]
         # An optimizer's own count can't stand in: it leaves out what a GradScaler has skipped.
         self.updates = small.get("updates", None if self.step else 0)
         if self.total_updates is not None:
+            # This raises an error now if the limit can't be applied to the restored run.
             self.known_updates()
         self.loss.restored(self.step, odd=small.get("odd_loss", False))
 
 
 @dataclass(frozen=True, slots=True)
 class Boundary:
-    """A step boundary that can still be saved.  It must be dropped before an optimizer steps.
+    """The description of a step boundary: its live tensors, and a copy of all other state.
 
-    ``small`` is the non-tensor state.  ``collectives``: how many were enqueued; -1 if unknown.
+    The tensors are not copied, so it must be dropped before an optimizer steps.  Whether it can
+    still be saved is tracked by the state machine in ``step/protocol/boundaries.py``.
     """
 
+    # What a snapshot gets.  ``collectives`` is how many the rank had enqueued; -1 if unknown.
     step: int
     tensors: tuple[StateTensor, ...]
     small: SmallState
     collectives: int
-    writes: tuple[int, ...] | None  # to tensors that no optimizer owns; None: not counted
-    versions: tuple[int, ...] = ()  # torch's counts of the writes to each tensor
-    layout_changes: int | None = None  # their count at a quick description; None: a full one
-    witnesses: tuple[StateTensor, ...] | None = None  # the tensors of ``versions``; None: all
+
+    # Torch's version counters, which show later writes.  ``writes`` has those of the tensors that
+    # no optimizer owns, or is None if they can't be relied on.  ``versions`` has those of all
+    # tensors, or only of the ``witnesses``.
+    writes: tuple[int, ...] | None
+    versions: tuple[int, ...] = ()
+
+    # Only a quick description has these: how often the list of tensors had changed so far, and the
+    # sample of tensors whose version counters were read.
+    layout_changes: int | None = None
+    witnesses: tuple[StateTensor, ...] | None = None
 
     @classmethod
     def now(
@@ -420,7 +507,7 @@ class Boundary:
         collectives: int,
         counted: bool,
     ) -> Boundary:
-        """The boundary that has just been reached.
+        """Make the full description of the boundary that has just been reached.
 
         ``counted``: rely on torch's version counters, which miss writes through ``.data`` and may
         differ between ranks.
@@ -432,28 +519,37 @@ class Boundary:
     def quick(
         cls, run: RunState, step: int, fleet: Mapping[str, Any], collectives: int
     ) -> Boundary:
-        """The boundary that ``run`` has just reached, with a quick description."""
+        """Make a quick description of the live state of ``run``, as boundary ``step``."""
         tensors, small = run.describe(fleet, step=step, quick=True)
         witnesses = run.training.write_witnesses()
         changes = run.training.layout_changes
         versions = write_counts(witnesses)
         return cls(step, tensors, small, collectives, None, versions, changes, witnesses)
 
+    @property
+    def is_quick(self) -> bool:
+        """Whether the description has reused an older list of tensors, without checking it."""
+        return self.layout_changes is not None
+
     def written(self) -> str:
-        """The name of a tensor that torch has seen written since, or that is gone; or ""."""
-        if gone := next((one.name for one in self.tensors if one.gone), ""):
-            return gone
-        tensors = self.tensors if self.witnesses is None else self.witnesses
-        counts = zip(tensors, self.versions, write_counts(tensors), strict=False)
-        changed = (one for one, then, now in counts if then != now)
-        others = self.writes is None  # else :meth:`stands` decides about those of no optimizer
-        return next((one.name for one in changed if others or one.changes is Changes.IN_STEP), "")
+        """Return the name of a tensor that was freed or written to since the boundary, or ""."""
+        for tensor in self.tensors:
+            if tensor.gone:
+                return tensor.name
+        watched = self.tensors if self.witnesses is None else self.witnesses
+        for tensor, before, now in zip(watched, self.versions, write_counts(watched), strict=False):
+            # If there are ``writes``, stands() judges the tensors that no optimizer owns.
+            if before != now and (self.writes is None or tensor.changes is Changes.IN_STEP):
+                return tensor.name
+        return ""
 
     def stands(self, step: int, inside: bool, *, frozen: bool = False) -> bool:
-        """Whether a rank that has completed ``step`` steps, and may be ``inside`` the next, can
-        still snapshot it: the script may have changed tensors that no optimizer owns.
+        """Whether the tensors that no optimizer owns, such as buffers, are known to be unchanged.
 
-        ``frozen``: frozen parameters count as unchanged, since the caller asks :meth:`written`.
+        Args:
+            step: the steps that the rank has completed by now.
+            inside: whether it has begun the next one.
+            frozen: count frozen parameters as unchanged, because the caller asks :meth:`written`.
         """
         if self.step == step and not inside:
             return True
@@ -464,12 +560,15 @@ class Boundary:
 
 
 def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
-    return write_counts([one for one in tensors if one.changes is not Changes.IN_STEP])
+    """Return the version counters of the tensors that no optimizer owns."""
+    return write_counts([tensor for tensor in tensors if tensor.changes is not Changes.IN_STEP])
 
 
 def write_counts(tensors: Sequence[StateTensor]) -> tuple[int, ...]:
-    """How often torch has seen each tensor written in place."""
+    """Return how often torch has seen each tensor written in place."""
     try:
         return tuple(map(attrgetter("counter._version"), tensors))
-    except RuntimeError:  # an inference tensor has no version counter
-        return tuple(0 if one.counter.is_inference() else one.counter._version for one in tensors)
+    except RuntimeError:
+        # An inference tensor has no version counter.
+        counters = (tensor.counter for tensor in tensors)
+        return tuple(0 if counter.is_inference() else counter._version for counter in counters)

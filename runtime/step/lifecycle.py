@@ -68,12 +68,12 @@ _Described = tuple[tuple[StateTensor, ...], SmallState]
 
 
 def no_batch() -> NoReturn:
-    """A ``draw`` for a loop that is to end without another step."""
+    """Raise StopIteration.  As the ``draw`` of ``begin_step``, it ends a loop without a step."""
     raise StopIteration
 
 
 def _of_part(path: str) -> Any:
-    """A member of a part, as one of the lifecycle.  Reading it costs no Python call."""
+    """Return a property that forwards to ``part.member``.  Reading it costs no Python call."""
     part, name = path.split(".")
 
     def assign(lifecycle: object, value: Any) -> None:
@@ -123,22 +123,29 @@ class StepLifecycle:
         scaler: Any,
         in_place: RankReplacement | None = None,
     ) -> None:
+        # What the Session was given.
         self.run = run
-        self.closed = False
-        self.on_membership_change: list[Callable[[], None]] = []
-        self.skips = Skips(run.data)
-        self.loop = LoopSettings()
         self._batch_settings = batch
         self._replicas = replicas
-        self._status = status = StepStatus()
+
+        # Whether close() was called, and the script's callbacks for a change of replica groups.
+        self.closed = False
+        self.on_membership_change: list[Callable[[], None]] = []
+
+        # The parts, whose jobs the module's docstring lists.  They share the status.
+        status = StepStatus()
+        announcer = Announcer(status, run.training.rank)
+        self._status = status
+        self._announcer = announcer
+        self.skips = Skips(run.data)
+        self.loop = LoopSettings()
         self._timer = BookkeepingTimer()
-        self._announcer = announcer = Announcer(status, run.training.rank)
         self._recorder = StepRecorder(run, status, announcer)
         self.rollback: Rollback = Rollback(self, in_place)
         self.snapshots = SnapshotTaker(run, status, self.loop, announcer, self.rollback)
         world_size = run.training.world_size
         self.guard = BadStateGuard(status, announcer, self.rollback, self.snapshots, world_size)
-        self._hooks = hooks = OptimizerHooks(
+        self._hooks = OptimizerHooks(
             run,
             status,
             loop=self.loop,
@@ -149,9 +156,11 @@ class StepLifecycle:
             timer=self._timer,
             stop=self._stop,
         )
+
+        # Opening the first generation restores the state, and creates the remaining fields.
         self._open(self.rollback.replacement.first_environment(environment), first=True)
-        hooks.install(scaler)
-        self._others = UnregisteredOptimizers(self, hooks.before_step, hooks.after_step)
+        self._hooks.install(scaler)
+        self._others = UnregisteredOptimizers(self, self._hooks.before_step, self._hooks.after_step)
         self._get_ready()
         if self.rollback.obstacles.warming_up:
             self.discard_steps()
@@ -159,6 +168,7 @@ class StepLifecycle:
     # ---- generations
 
     def _open(self, environment: RankEnvironment, *, first: bool) -> None:
+        """Create a generation with its observers and strategy, and restore what it plans."""
         self._status.reset()
         self._hooks.reset()
         self._recorder.reset()
@@ -190,6 +200,7 @@ class StepLifecycle:
         self.restoring = False
 
     def _plan_skips(self) -> None:
+        """Prepare to skip the batches that the restore plan names."""
         plan = self.generation.plan
         batch = self._batch_settings
         accumulate = 1 if batch.policy is BatchPolicy.CONSTANT else batch.accumulate
@@ -204,6 +215,7 @@ class StepLifecycle:
             )
 
     def _restore(self, first: bool) -> None:
+        """Restore the state and join the fleet.  Only the ``first`` generation may start anew."""
         for call in self._announcer.on.before_restore:
             call()
         with self.rollback.replacement.restoring(), labelled("restore"):
@@ -233,6 +245,7 @@ class StepLifecycle:
         self.generation.report_start(self.run.step, saved=False)
 
     def _get_ready(self) -> None:
+        """Tell the observers and the watchdog that the restore is over."""
         for call in self._announcer.on.ready:
             call()
         self.set_phase(Phase.UNTRACKED)
@@ -257,8 +270,10 @@ class StepLifecycle:
         self.generation.close()
 
     def discard_steps(self) -> None:
-        """Collectives give wrong values from now on: let no step reach a snapshot, a record or an
-        observer in this generation.  Any thread may call it."""
+        """Let no further step of this generation reach a snapshot, a record or an observer.
+
+        It is for a rank whose collectives give wrong values from now on.  Any thread may call it.
+        """
         self._status.discarding = True
         self._announcer.mute()
         self.generation.discard()
@@ -295,16 +310,13 @@ class StepLifecycle:
             return
         self._status.stage = BETWEEN_STEPS
         run.seeding.observe(self.skips.source())
-        if notice := KEPT.start(resumed=run.random is not None and run.step > 0):
-            self.warn(notice)
+        self._warn_if_any(KEPT.start(resumed=run.random is not None and run.step > 0))
         run.seeding.observe_kept()
-        if notice := run.training.end_set_up():
-            self.warn(notice)
+        self._warn_if_any(run.training.end_set_up())
         for call in self._announcer.on.loop_started:
             call()
         run.hooks.start(self.warn)
-        if notice := run.training.replication_notice():
-            self.warn(notice)
+        self._warn_if_any(run.training.replication_notice())
         if self._status.discarding:
             return
         if run.random is None:
@@ -313,8 +325,12 @@ class StepLifecycle:
             run.continue_random(self.skips.source())
             self.snapshots.start_restored_run()
 
+    def _warn_if_any(self, notice: str | None) -> None:
+        if notice:
+            self.warn(notice)
+
     def start_counting_at(self, step: int) -> None:
-        """A new run continues from a framework's own checkpoint, which has ``step`` steps."""
+        """Start a new run's counts at ``step``, which a framework's own checkpoint has reached."""
         self.run.step = self.run.step_offset + step
         self.run.updates = step
         self.generation.report_start(self.run.step, saved=True)
@@ -325,6 +341,8 @@ class StepLifecycle:
         Returns False if all steps are done, ``draw`` raised StopIteration, or the run has stopped.
         """
         status = self._status
+        # A step that is left out ends here without its body, unless the loop enters such steps or
+        # the body is needed as a dry run.
         while self._begin_step(draw):
             if status.left_out and not status.idle:
                 self.warn(self.skips.notice(self.run.step))
@@ -344,12 +362,14 @@ class StepLifecycle:
 
     @property
     def idle_update(self) -> bool:
-        """At a boundary: whether other replica groups have just made an update without this one."""
+        """Whether the other replica groups have made an update without this one in this step."""
         return self._status.idle and self.run.step % self._batch_settings.accumulate == 0
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
+        """Begin one step, which may be one that is left out.  Returns False if there is none."""
         if self._status.stage is NEW:
             self.start()
+        # An optional feature has turned itself off after an error, so its observer has to go.
         if failed:
             self.observers.close(only_failed=True)
         self.rollback.replacement.before_step()
@@ -357,7 +377,8 @@ class StepLifecycle:
             return False
         try:
             # A replica group may wait for the others here, and a stop request may come meanwhile.
-            if waits := self.strategy.connected:
+            waits = self.strategy.connected
+            if waits:
                 self.generation.report_waiting(self.run.step)
             self.strategy.begin_step()
             if waits:
@@ -367,7 +388,7 @@ class StepLifecycle:
             self.batch = self._load(draw)
             self.strategy.before_forward()
         except StopIteration:
-            # A position at the start of an epoch is the same after a draw that has found no batch.
+            # The failed draw has changed the data position, unless that is at an epoch's start.
             if self.run.data.index > 0:
                 self.snapshots.boundaries.script_ran()
             return False
@@ -383,13 +404,15 @@ class StepLifecycle:
         self._hooks.step_began()
         self.snapshots.boundaries.script_ran()
         self.run.training.release()
-        self._recorder.clock.begin(now_ns := time.monotonic_ns())
+        now_ns = time.monotonic_ns()
+        self._recorder.clock.begin(now_ns)
         for call in self._announcer.on.step_began:
             call(now_ns)
         timer.hooks_ns += timer.cpu_ns() - began_ns
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
+        """Decide whether the step is left out, and return its batch."""
         status = self._status
         began_ns = time.monotonic_ns()
         try:
@@ -463,11 +486,12 @@ class StepLifecycle:
                 callback()
         if timer.measured("step_boundary", self._at_boundary)(now_ns):
             self._recorder.clock.charge(now_ns)
+        # If nothing is known about the loop, any code may run next and change the state.
         if self.loop.may_end_late is unknown_loop:
             self.snapshots.boundaries.script_ran()
 
     def _at_boundary(self, now_ns: int) -> bool:
-        """Start the snapshot, if one is due; False if the state is rolled back."""
+        """Start the snapshot, if one is due.  Returns False if the state is rolled back."""
         status = self._status
         for call in self._announcer.on.before_snapshot:
             call()
@@ -504,13 +528,16 @@ class StepLifecycle:
             self.snapshots.serve_save_request()
 
     def keep_update(self) -> None:
-        """On all ranks, before code that may write to the state, such as an evaluation, and after
-        which the run may end: snapshot the newest update, if that was not due.
+        """Snapshot the newest update, if it has no snapshot because none was due.
+
+        All ranks call it before code that may write to the state and then end the run, such as an
+        evaluation.
 
         An open step must have only just begun, or have been left before its update.
         """
         if self.snapshots.lacks_snapshot and self.snapshots.boundaries.holds_update:
             self.snapshots.boundaries.drop_substitute()
+            # An open step has changed nothing yet, so the snapshot is taken as if between steps.
             stage = self._status.stage
             self._status.stage = BETWEEN_STEPS
             try:
@@ -519,7 +546,7 @@ class StepLifecycle:
                 self._status.stage = stage
 
     def stop_snapshots(self) -> None:
-        """The ranks no longer take the same steps, so no later boundary can be saved."""
+        """Save no further boundary, because the ranks no longer take the same steps."""
         self._status.in_lockstep = False
         self.snapshots.drop_boundary()
 
@@ -531,7 +558,7 @@ class StepLifecycle:
         self.snapshots.boundaries.script_ran()
 
     def break_off(self) -> None:
-        """The script has left its loop, and may never close the Session: save the newest update.
+        """Save the newest update of a script that has left its loop, and may not call ``close``.
 
         Without snapshots in memory that is a collective.
         """
@@ -543,7 +570,10 @@ class StepLifecycle:
             self.generation.backend.drain()
 
     def take_up(self, aside: Boundaries[Boundary]) -> None:
-        """The loop did end where ``aside`` was set aside: count its step, if that has one."""
+        """Go back to the boundary that was set aside, now that the loop is known to have ended.
+
+        If that is the end of a step that the script had left open, the step is counted now.
+        """
         if aside.updated_after(self.run.step):
             # The live state has moved on since, so it must not be saved as that step's.
             with self.snapshots.disabled():
@@ -553,7 +583,7 @@ class StepLifecycle:
         self.snapshots.take_up(aside)
 
     def pass_loop(self) -> None:
-        """The restored run has left this loop already: run the checks of a loop without a step."""
+        """Run a loop's opening and closing checks, for a restored run that had already left it."""
         self.begin_step(no_batch)
         for call in self._announcer.on.before_finish:
             call()
@@ -595,11 +625,14 @@ class StepLifecycle:
     def finish(self, *, complete: bool = True, paused: bool = False) -> None:
         """End the run after its last step.
 
-        ``complete``: all replica groups end here.  ``paused``: the next launch continues anyway.
+        Args:
+            complete: all replica groups end here.
+            paused: the next launch continues the run nevertheless.
         """
         if self.stage is not BETWEEN_STEPS:
             return
         self.run.ended = complete and not paused
+        # A run that is this short has not reached the step at which that warning is given.
         if self._status.steps_done == self.run.own_step < _UNSTEPPED_WARNING:
             self._hooks.warn_if_never_stepped()
         if self.guard.rolls_back(last=True):
@@ -611,6 +644,7 @@ class StepLifecycle:
         if complete:
             self.generation.backend.drain()
             self.strategy.finish()
+        # A rank that has to roll back in place does not finish, because its loop will go on.
         if not (self.rollback.interrupted and self.rollback.obstacles.in_loop):
             self._status.stage = FINISHED
             self.leave()
@@ -620,7 +654,7 @@ class StepLifecycle:
             STOPS.forward()
 
     def leave(self) -> None:
-        """The loop was left: complete the snapshot in progress, and leave the fleet."""
+        """Complete the snapshot in progress and leave the fleet, after the loop has been left."""
         if not self._status.generation_open:
             return
         self.rollback.leave()
@@ -652,11 +686,13 @@ class StepLifecycle:
         self._end_early(Phase.STOPPED)
 
     def _leave_ended_run(self, error: RunEndedError) -> None:
+        """Stop without saving, because the other replica groups have finished the run."""
         self.warn(f"{error}: this one came back too late, with nothing left to do")
         self.generation.report_nothing_left(self.run.step)
         self._end_early(Phase.FINISHED)
 
     def _end_early(self, phase: Phase) -> None:
+        """Take no further step, and show ``phase`` to the watchdog."""
         self._status.stage = STOPPED
         self.strategy.close()
         self.generation.flush()

@@ -1,12 +1,15 @@
 """Decides which step boundaries are described and saved, and starts their snapshots.
 
-The backend knows when a snapshot is due, and ``protocol/boundaries.py`` tracks which boundary can
-still be saved.  This module uses both, in two situations:
+To *describe* a boundary is to list its tensors and copy the rest of its state.  The backend knows
+when a snapshot is due, and the state machine in ``protocol/boundaries.py`` knows which boundary can
+still be saved.  This module uses both, in three situations:
 
 - At each boundary, ``at_boundary`` takes a snapshot that is due.  Otherwise it describes the
-  boundary in advance if the loop may need it later, or else does nothing.
+  boundary in advance if the loop may need it later, or else defers the description.
 - When no further step may follow, ``keep_last`` and ``keep_pending`` snapshot the newest boundary
   after all, unless the state has changed since.
+- When it is not known yet whether the loop has ended, ``set_aside`` returns what could be saved,
+  and ``take_up`` goes back to that.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ class SnapshotTaker:
     a periodic snapshot is due comes from the schedule (``budget/pacer.py``).
     """
 
+    # These belong to one generation, and begin_generation() sets them.
     backend: Backend
     _generation: Generation
     _strategy: ReplicaStrategy
@@ -55,8 +59,11 @@ class SnapshotTaker:
         announcer: Announcer,
         rollback: Rollback,
     ) -> None:
+        # Whether boundaries are described and saved at all, and the state of the newest one.
         self.enabled = True
         self.boundaries: Boundaries[Boundary] = Boundaries()
+
+        # The lifecycle's other parts, which outlive a generation.
         self._run = run
         self._status = status
         self._loop = loop
@@ -86,7 +93,7 @@ class SnapshotTaker:
 
     @property
     def _in_memory(self) -> bool:
-        """Whether snapshots go to a snapshot manager, so that a rank can leave one out alone."""
+        """Whether snapshots go to a snapshot manager, so that a rank can skip one on its own."""
         return isinstance(self.backend, SnapshotBackend)
 
     # ---- at each boundary
@@ -108,10 +115,14 @@ class SnapshotTaker:
             self._capture()
 
     def at_boundary(self, *, accumulated: bool, updated: bool, skipped: bool) -> int:
-        """A step has ended: snapshot or describe its boundary, if that is needed.
+        """Snapshot or describe the boundary that a step has just reached, if that is needed.
 
-        The step has only ``accumulated`` gradients, has ``updated`` the weights, or was ``skipped``
-        between two updates.  Returns how many collectives the rank had enqueued; -1 if unknown.
+        Returns how many collectives the rank has enqueued so far, or -1 if that is not known.
+
+        Args:
+            accumulated: the step has only accumulated gradients.
+            updated: the step has updated the weights.
+            skipped: the step's batch was skipped, and no gradient accumulation is under way.
         """
         boundaries = self.boundaries
         in_lockstep = self._status.in_lockstep
@@ -132,7 +143,10 @@ class SnapshotTaker:
         return collectives
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
-        """Snapshot the current boundary if that is due, and else do as little as is safe."""
+        """Snapshot the current boundary if that is due, and otherwise do as little as is safe.
+
+        ``force``: take a snapshot even if none is due.
+        """
         run = self._run
         # A rank that has asked to roll back has a bad state, and an inherited step has a snapshot.
         if self._rollback.requested or not self.enabled or run.step == run.inherited_step:
@@ -140,9 +154,11 @@ class SnapshotTaker:
         last = run.finished or force
         in_full = last or self._status.steps_done <= _FIRST_STEPS
         in_advance = in_full or self._describes_in_advance()
+        # A boundary with a full description is offered to the backend, which takes it if it is due.
         if in_full or (in_advance and not self._can_describe_quickly()):
             boundary = self._try_describing(collectives)
         elif self._generation.is_due(run.step):
+            # Only the snapshot needs this description, so it counts towards the snapshot's cost.
             with timed(self.backend.stalls):
                 boundary = self._try_describing(collectives)
         elif in_advance:
@@ -154,8 +170,8 @@ class SnapshotTaker:
         if boundary is None:
             return
         # Given the step time, the backend takes fewer snapshots of state that other groups hold.
-        copied = self._strategy.has_live_copy and self._status.steps_done > 1
-        step_s = self._generation.records.median_s if copied else 0.0
+        has_live_copy = self._strategy.has_live_copy and self._status.steps_done > 1
+        step_s = self._generation.records.median_s if has_live_copy else 0.0
         self._loop.on_snapshot()
         if self._generation.snapshot(boundary, last=last, step_s=step_s):
             self.boundaries.captured()
@@ -172,14 +188,19 @@ class SnapshotTaker:
         # The run's last step may have no update, and this boundary is then the one to save.
         if run.step + 1 == run.total_steps:
             return True
+        # A replica group may be stopped after its next step has begun.
         may_stop_late = self._strategy.connected and not run.data.idle
         return may_stop_late or run.ddp.joining or self._loop.may_end_late()
 
     # ---- describing a boundary
 
     def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
-        """The state at the boundary that has just been reached; None if it can't be saved."""
-        if (deferred := self.boundaries.describable) and not self._rollback.requested:
+        """Return the current boundary's tensors and other state; None if it can't be saved.
+
+        A boundary whose description was deferred is described now.
+        """
+        deferred = self.boundaries.describable
+        if deferred is not None and not self._rollback.requested:
             self._try_describing(deferred.collectives)
         return self._run.described
 
@@ -189,18 +210,23 @@ class SnapshotTaker:
             self._rollback.obstacles.step_ended()
 
     def _describe(self, collectives: int, *, substitute: bool = False) -> Boundary:
+        """Describe the current boundary in full, perhaps as the ``substitute`` for a missed one."""
         run = self._run
         if not substitute:
             self.boundaries.end_deferral()
         self.look_for_changes()
         with labelled("describe_state"):
-            described = run.describe(self._strategy.state())
-        boundary = Boundary.now(run.step, *described, collectives, self._strategy.connected)
+            tensors, small = run.describe(self._strategy.state())
+        boundary = Boundary.now(run.step, tensors, small, collectives, self._strategy.connected)
         self.boundaries.describe(run.step, boundary)
         return boundary
 
     def _try_describing(self, collectives: int, *, substitute: bool = False) -> Boundary | None:
-        """Describe the boundary.  A tensor that is gone only warns, if the rank can do without."""
+        """Describe the current boundary, or warn and return None if a tensor has been freed.
+
+        The error is raised at the start of a generation, and where others depend on this rank's
+        description: in a collective save, and in a fleet.
+        """
         try:
             return self._describe(collectives, substitute=substitute)
         except TensorGoneError as error:
@@ -210,12 +236,16 @@ class SnapshotTaker:
             return None
 
     def _can_describe_quickly(self) -> bool:
-        """A rank may have to refuse a quick description later, which it can't do alone in a
-        collective save.  Replica groups send full descriptions to each other."""
-        alone = isinstance(self.backend, SnapshotBackend) and not self._strategy.connected
-        return alone and self._run.training.layout_seems_current()
+        """Whether a quick description is enough for the current boundary.
+
+        A quick one may prove outdated when it is saved, and in a collective save one rank can't
+        refuse on its own.  Replica groups need full ones, which they send to each other.
+        """
+        may_refuse = isinstance(self.backend, SnapshotBackend) and not self._strategy.connected
+        return may_refuse and self._run.training.layout_seems_current()
 
     def _describe_quickly(self, collectives: int) -> None:
+        """Copy what the next step may change, and reuse the previous list of tensors."""
         run = self._run
         try:
             with labelled("describe_state"):
@@ -229,12 +259,12 @@ class SnapshotTaker:
     # ---- before the tensors change
 
     def drop_boundary(self) -> None:
-        """The tensors change, so no boundary so far can be saved."""
+        """Forget the newest boundary, so that it is not saved after its tensors have changed."""
         self.boundaries.drop()
         self._run.described = None
 
     def wait_for_capture(self) -> None:
-        """Before an optimizer writes: wait until the snapshot in progress has read the tensors."""
+        """Wait until the snapshot in progress has read the tensors, before an optimizer writes."""
         for call in self._announcer.observers.snapshot_wait_began:
             call()
         try:
@@ -245,7 +275,7 @@ class SnapshotTaker:
                 call()
 
     def before_writing(self) -> None:
-        """Something other than an optimizer is about to change the parameters between steps."""
+        """Prepare for a write to the parameters between steps, other than by an optimizer."""
         self.drop_boundary()
         self.backend.drain()
 
@@ -253,29 +283,35 @@ class SnapshotTaker:
 
     @property
     def has_unsaved_update(self) -> bool:
-        """Whether a completed step's update could have a snapshot or checkpoint, and has none."""
+        """Whether saving is possible, and the newest update is in no snapshot or checkpoint."""
         if not (self._status.generation_open and self._status.in_lockstep and self.enabled):
             return False
         return self.boundaries.updated_after(self._generation.page[Word.KEPT_STEP])
 
     @property
     def lacks_snapshot(self) -> bool:
-        """Whether an update of a completed step is in no snapshot and in no other replica group."""
+        """Whether this rank takes snapshots, and the newest update exists only in its tensors."""
         return self.has_unsaved_update and not self._strategy.connected and self._in_memory
 
     def serve_save_request(self) -> None:
-        """No step may follow: if the script has called ``save()``, write the newest snapshot."""
+        """Have the newest snapshot written as a checkpoint, if the script has called ``save()``.
+
+        Such a request normally waits for the next boundary.  Call this when none may follow.
+        """
         if self._generation.page[Word.SAVE_STEP] and not self.has_unsaved_update:
             self._generation.checkpoint_snapshot()
 
     def keep_last(self) -> None:
-        """No step follows: snapshot the newest boundary, if that was skipped and still can be."""
+        """Snapshot the newest boundary if it has no snapshot yet, because no step follows.
+
+        An observer may postpone the snapshot, but the boundary is described at once.
+        """
         self.described()
-        deferring = self._announcer.on.defers_last_snapshot
-        if not any(defers(self._keep_deferred) for defers in deferring):
+        postponers = self._announcer.on.defers_last_snapshot
+        if not any(postpones(self._keep_postponed) for postpones in postponers):
             self.keep_pending()
 
-    def _keep_deferred(self) -> None:
+    def _keep_postponed(self) -> None:
         """Take the last snapshot, which an observer has postponed."""
         self.keep_pending()
         # The observer's caller may write to the parameters next.
@@ -284,18 +320,19 @@ class SnapshotTaker:
             self.backend.finish()
 
     def keep_pending(self) -> None:
-        """Do what :meth:`keep_last` does, and let no observer postpone it."""
+        """Snapshot the newest boundary now, unless it has a snapshot or can no longer get one."""
         self.described()
         pending, captured, missed = self.boundaries.take()
         if self._rollback.requested:
             return
         if missed is not None:
             self._warn_of_missed(missed.step, pending)
-        # After a lapse, even a snapshot that was taken may never reach a checkpoint.
+        # After a lapse of protection, a snapshot may never reach a checkpoint.  The rank then
+        # writes the boundary's file itself, although it was captured.
         if pending is None or (captured and not self._generation.lapsed):
             return
         # A quick description has not looked for changes yet.
-        if pending.layout_changes is not None:
+        if pending.is_quick:
             self.look_for_changes()
         if not self._is_intact(pending):
             return
@@ -307,6 +344,7 @@ class SnapshotTaker:
             self._generation.snapshot(pending, last=True)
 
     def _warn_of_missed(self, step: int, substitute: Boundary | None) -> None:
+        """Tell the user that boundary ``step`` was not described in time, and what is saved."""
         instead = "the run continues from an earlier one"
         if substitute is not None:
             instead = f"step {own_step(substitute.step)} takes its place, without any gradients"
@@ -317,6 +355,7 @@ class SnapshotTaker:
 
     def _is_intact(self, boundary: Boundary) -> bool:
         """Whether the tensors still have the values of ``boundary``.  If not, tell the user."""
+        # Frozen parameters may count as unchanged where the version counters are checked below.
         frozen = self._in_memory and boundary.writes is None
         in_step = self._status.stage is Stage.IN_STEP
         if not boundary.stands(self._run.step, in_step, frozen=frozen):
@@ -327,8 +366,11 @@ class SnapshotTaker:
                     "earlier one"
                 )
             return False
-        # Without a snapshot manager saving is a collective, which no rank may leave out alone.
-        if self._in_memory and (change := self._change_since(boundary)):
+        # Without a snapshot manager, saving is a collective, which no rank may skip on its own.
+        if not self._in_memory:
+            return True
+        change = self._change_since(boundary)
+        if change:
             note(
                 f"step {own_step(boundary.step)} gets no snapshot, because {change}: the run "
                 "continues from an earlier one. snapshot.every_steps=1 avoids that"
@@ -337,7 +379,9 @@ class SnapshotTaker:
         return True
 
     def _change_since(self, boundary: Boundary) -> str:
-        if name := boundary.written():
+        """Return a phrase for how the tensors have changed since ``boundary``, or ""."""
+        name = boundary.written()
+        if name:
             return f"{name} was written to after it, or moved"
         if not self._run.confirms(boundary):
             return "a tensor or a module was added or replaced, perhaps after it"
@@ -346,7 +390,7 @@ class SnapshotTaker:
     # ---- when it is not known yet whether the loop has ended
 
     def set_aside(self, *, after_update: bool) -> Boundaries[Boundary]:
-        """What could be saved if the loop ended here.
+        """Return a copy of the boundary's state machine, with what to save if the loop ends here.
 
         ``after_update``: a step is open and its update is complete, so its end can be saved.
         Nothing is changed, and no collective runs, because an error may be on its way.
