@@ -8,7 +8,7 @@ from functools import partial
 
 import torch
 
-from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.capture.engine import CaptureEngine
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.capture.slots import FinishRequest
@@ -136,7 +136,7 @@ class RankFileWriter:
 
         # The buffer for the copy, and the engine that fills it.  Both are kept between files.
         self._slots = LocalSlots(note)
-        self._engine: CaptureEngine | None = None
+        self.engine: CaptureEngine | None = None
 
     def write(
         self,
@@ -150,7 +150,7 @@ class RankFileWriter:
     ) -> bool:
         """Write the file of checkpoint ``version``; ``identity`` makes the names in its header.
 
-        Returns False if the state could not be copied, and :meth:`statistics` then has the reason.
+        Returns False if the state could not be copied; the engine's statistics have the reason.
         An error of the store is raised.
         """
         rank = self._environment.rank
@@ -163,8 +163,8 @@ class RankFileWriter:
             store.with_room(lambda: stream(live_parts(plan, tensors), bytes(small)), self._note)
             return True
 
-        if self._engine is None:
-            self._engine = CaptureEngine(
+        if self.engine is None:
+            self.engine = CaptureEngine(
                 self._slots,
                 identity,
                 self._group.share,
@@ -177,9 +177,9 @@ class RankFileWriter:
         self._slots.gpus = gpus_of(entry.tensor for entry in tensors)
         # If this copy fails, the previous checkpoint's must not be taken for it.
         self._slots.held = None
-        self._engine.start(version, tensors, small, collectives)
-        self._engine.barrier(float("inf"))
-        self._engine.drain(float("inf"))
+        self.engine.start(version, tensors, small, collectives)
+        self.engine.barrier(float("inf"))
+        self.engine.drain(float("inf"))
         image = self._slots.sealed_image()
         if image is None:
             return False
@@ -199,13 +199,9 @@ class RankFileWriter:
             return False
         return not SpillCheck().is_expected(more_bytes)
 
-    def statistics(self) -> CaptureStatistics:
-        """Return what the copies have cost since the buffer was last released."""
-        return self._engine.statistics() if self._engine is not None else CaptureStatistics()
-
     def close(self) -> None:
         """Release the buffer and the engine.  A later :meth:`write` makes new ones."""
-        if self._engine is not None:
-            self._engine.close()
-            self._engine = None
+        if self.engine is not None:
+            self.engine.close()
+            self.engine = None
         self._slots.close()

@@ -662,7 +662,7 @@ class StandaloneBackend:
             self._note(f"step {own_step(version.step)} was not saved: {error}")
             return False
         if not written:
-            self._failure = self._writer.statistics().skip_reason
+            self._failure = self.statistics().skip_reason
         return written
 
     def _identity(self, version: VersionId, rank: int) -> ImageIdentity:
@@ -694,7 +694,8 @@ class StandaloneBackend:
 
     def statistics(self) -> CaptureStatistics:
         """Return what copying the state for checkpoints has cost so far."""
-        return self._writer.statistics()
+        engine = self._writer.engine
+        return engine.statistics() if engine is not None else CaptureStatistics()
 
     # ---- the parts of the interface that only snapshots need
 
