@@ -35,10 +35,26 @@ from ftrain.runtime.script.objects import (
 
 # The types whose operators may run.
 _PLAIN_TYPES: tuple[type, ...] = (
-    *(*ATOMS, *CONTAINERS, complex, range, slice, Decimal, Fraction, PurePath, Enum, Flag),
-    *(collections.OrderedDict, collections.defaultdict, collections.Counter),
-    *(datetime.datetime, datetime.timedelta, torch.nn.Parameter, torch.Size, torch.dtype),
-    *(np.ndarray, *np.sctypeDict.values()),
+    *ATOMS,
+    *CONTAINERS,
+    complex,
+    range,
+    slice,
+    Decimal,
+    Fraction,
+    PurePath,
+    Enum,
+    Flag,
+    collections.OrderedDict,
+    collections.defaultdict,
+    collections.Counter,
+    datetime.datetime,
+    datetime.timedelta,
+    torch.nn.Parameter,
+    torch.Size,
+    torch.dtype,
+    np.ndarray,
+    *np.sctypeDict.values(),
 )
 # They and their bases are looked up by id, because hashing a class asks its metaclass.
 _PLAIN_CLASSES = {id(base) for kind in _PLAIN_TYPES for base in classes(kind)}

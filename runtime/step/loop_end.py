@@ -35,42 +35,57 @@ from ftrain.runtime.step.loop_marks import LoopMarks, Mark
 from ftrain.runtime.step.protocol.boundaries import Boundaries
 from ftrain.runtime.step.status import Stage
 
-_UPDATES_COMPARED = 2  # before the last; one alone may have ended an epoch
+# The last step is compared with this many earlier updates.  One alone may have ended an epoch.
+_UPDATES_COMPARED = 2
 
 
 @dataclass(frozen=True, slots=True)
 class _Aside:
-    """The state as a loop was left, until it is known whether to save it."""
+    """The state at the moment when a loop was left, held until it is known whether to save it.
+
+    Attributes:
+        position: the numbers of steps and of optimizer steps.  The state is stale once they change.
+        weights: a sample, which shows writes through ``.data`` that torch does not count.
+        missing_steps: a warning to show if this state is saved, or "".
+    """
 
     reason: Reason
     place: Place | None
-    position: tuple[int, int]  # the steps and optimizer steps
+    position: tuple[int, int]
     boundaries: Boundaries[Boundary]
-    weights: Sample  # shows the writes through ``.data``, which torch does not count
+    weights: Sample
     missing_steps: str
 
 
 class LoopEnd:
-    """The ends of one Session's loops, other than by its limits, its data or a stop request."""
+    """Saves a Session's state when the script itself leaves the loop over steps or epochs.
+
+    A loop that ends at its limit, at the end of its data or for a stop request does not come here.
+    """
 
     def __init__(self, lifecycle: StepLifecycle) -> None:
         self.marks = LoopMarks(lifecycle)
-        self._exits: LoopExits | None = None  # of the newest loop over steps
         self._lifecycle = lifecycle
         self._run = lifecycle.run
+
+        # The exits of the newest loop over steps, and the state that waits for a decision.
+        self._exits: LoopExits | None = None
         self._aside: _Aside | None = None
-        self._epoch_exits: set[Place | None] = (
-            set()
-        )  # from the steps, after which an epoch has followed
+
+        # The exits from the loop over steps that have turned out to end only an epoch.
+        self._epoch_exits: set[Place | None] = set()
+
+        # How often the optimizers and each scheduler had stepped when the last steps began.  This
+        # shows whether the script leaves a step before its scheduler has stepped.
         self._schedulers = dict(_schedulers(self._run.training.objects))
         self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
 
     def loop_began(self, exits: LoopExits) -> None:
-        """A loop over steps begins."""
+        """Called when a loop over steps begins, with that loop's exits."""
         self._exits = exits
 
     def step_began(self) -> None:
-        """Note how often the optimizers and schedulers have stepped before each update."""
+        """Called when a step begins.  It notes how often optimizers and schedulers have stepped."""
         counts = self._count_steps()
         if not self._counts or self._counts[-1][0] != counts[0]:
             self._counts.append(counts)
@@ -79,7 +94,12 @@ class LoopEnd:
     # ---- leaving
 
     def steps_left(self, head: Place | None, *, shared: bool = False) -> None:
-        """A loop outside ``epochs()``, at ``head``, was left.  ``shared``: its steps may go on."""
+        """Called when the script leaves a loop over steps that is not inside ``epochs()``.
+
+        Args:
+            head: the loop's ``for`` statement.
+            shared: the script still holds the steps, so another loop may continue them.
+        """
         if not self._can_save():
             return
         reason, place = how_left(head)
@@ -89,14 +109,16 @@ class LoopEnd:
             self._save(reason)
 
     def epoch_left(self, head: Place | None, outer: LoopExits, *, last_epoch: bool) -> bool:
-        """An epoch's loop over steps was left.  Returns whether it can be saved as the epoch's end.
+        """Called when the script leaves an epoch's loop over steps; ``outer`` is that over epochs.
 
-        It can if a resumed run that finds no step left in the epoch will go on as this one does.
+        Returns whether the state can be saved as the end of the epoch.  It can if a resumed run,
+        which finds no step left in the epoch, will go on as this one does.
         """
         if not self._can_save():
             return False
         reason, place = how_left(head)
-        if reason is Reason.BREAK and not self._lifecycle.updated:  # that step will run again
+        # A step without its update does not count, and will run again.
+        if reason is Reason.BREAK and not self._lifecycle.updated:
             return True
         inner = self._exits
         taken = exit_taken(inner) if inner and reason is Reason.BREAK else None
@@ -117,17 +139,18 @@ class LoopEnd:
                 self._warn(self._missing_steps())
             self._run.left = self.marks.state(mark)
             self._lifecycle.end_step()
-            self._lifecycle.described()  # while it has the mark
+            # Describe the boundary now, because the mark is cleared after this block.
+            self._lifecycle.described()
         return True
 
     def epoch_ended(self) -> None:
-        """The loop over epochs goes on, so the exit from its steps has only ended an epoch."""
+        """Called when the loop over epochs goes on: the last exit has ended only an epoch."""
         if self._aside is not None:
             self._epoch_exits.add(self._aside.place)
         self._aside = None
 
     def epochs_left(self, head: Place | None, next_epoch: Callable[[], None]) -> None:
-        """The loop over epochs at ``head`` was left."""
+        """Called when the script leaves the loop over epochs, which begins at ``head``."""
         if not self._can_save():
             return
         reason, place = how_left(head)
@@ -143,9 +166,11 @@ class LoopEnd:
             self._save(reason)
 
     def script_done(self, error: BaseException | None, *, in_loop: bool) -> bool:
-        """The script closes the Session or ends, by itself or by ``error``, an exit with code 0.
+        """Called when the script closes the Session or ends.  Returns whether it tried to save.
 
-        ``in_loop``: it does so without having left its loop.  Returns whether it tried to save.
+        Args:
+            error: the exit with code 0 that ends the script, if there is one.
+            in_loop: the script has not left its loop before.
         """
         if not self._can_save():
             return False
@@ -158,7 +183,7 @@ class LoopEnd:
         return wanted
 
     def _save(self, reason: Reason, before_snapshot: Callable[[], None] | None = None) -> None:
-        """Save the state that was set aside, or else the present one."""
+        """Saves the state that was set aside, or else the present state."""
         lifecycle = self._lifecycle
         with self._saving():
             if (aside := self._current_aside()) is not None:
@@ -174,7 +199,7 @@ class LoopEnd:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Report an error in the block, and clear the mark after it."""
+        """Reports an error in the block as a failure of the rank, and clears the mark afterwards."""
         try:
             yield
             self._lifecycle.rollback.leave()
@@ -183,7 +208,8 @@ class LoopEnd:
                 link.fail(error)
             note(f"step {self._run.own_step} is not saved: {error}")
         finally:
-            self._run.left = self._aside = None
+            self._run.left = None
+            self._aside = None
 
     def _can_save(self) -> bool:
         lifecycle = self._lifecycle
@@ -192,13 +218,15 @@ class LoopEnd:
         return lifecycle.stage in (Stage.IN_STEP, Stage.BETWEEN_STEPS) and not sys.is_finalizing()
 
     def _set_aside(self, reason: Reason, place: Place | None) -> None:
-        lifecycle, run = self._lifecycle, self._run
+        lifecycle = self._lifecycle
+        run = self._run
         # A replica group leaves its fleet after an exception, and can't end the step later.
         if self._current_aside() or (reason is Reason.EXCEPTION and lifecycle.strategy.connected):
             return
         run.left = self._mark(reason)
         after_update = lifecycle.updated and lifecycle.in_step_body
-        with suppress(Exception):  # the GPU may have failed, and that error is on its way
+        # The GPU may have failed.  That error is then on its way, and must not be replaced.
+        with suppress(Exception):
             self._aside = _Aside(
                 reason,
                 place,
@@ -239,7 +267,11 @@ class LoopEnd:
         return self._run.training.world_size == 1 or dist.is_initialized()
 
     def _all_ranks_are_at(self, step: int) -> bool:
-        """Without snapshots, saving is a collective.  ``join()`` has its own agreement."""
+        """Whether this rank may save ``step``.
+
+        Ranks that write checkpoints themselves do so together, so all of them must have left the
+        loop at this step.  Under DDP's ``join()`` they have agreed already.
+        """
         lifecycle = self._lifecycle
         backend = lifecycle.generation.backend
         if not isinstance(backend, StandaloneBackend) or self._run.ddp.joining:
@@ -262,7 +294,7 @@ class LoopEnd:
         return counts
 
     def _missing_steps(self) -> str:
-        """A warning if the open step has stepped something less often than the steps before."""
+        """A warning if an optimizer or scheduler has yet to step in the open step; else empty."""
         if not (self._lifecycle.updated and self._counts):
             return ""
         rows = [*self._counts, self._count_steps()]
@@ -289,12 +321,12 @@ class LoopEnd:
 
 def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """The objects that count their steps as torch's schedulers do, also behind wrappers."""
-    for name, one in objects.items():
-        fields = getattr(one, "__dict__", {})
-        inner = [fields.get("scheduler"), *fields.get("_schedulers", ())]
-        for found in (one, *inner):
-            if "last_epoch" in getattr(found, "__dict__", {}):
-                yield name, found
+    for name, registered in objects.items():
+        fields = getattr(registered, "__dict__", {})
+        wrapped = [fields.get("scheduler"), *fields.get("_schedulers", ())]
+        for scheduler in (registered, *wrapped):
+            if "last_epoch" in getattr(scheduler, "__dict__", {}):
+                yield name, scheduler
                 break
 
 

@@ -1,7 +1,7 @@
-"""Marks the snapshot of a step in which the script has left its loop, and follows that mark.
+"""Records in a snapshot that the script has left its loop, so that a resumed script does too.
 
-A script that resumed from such a snapshot would train on, because it has passed its ``break``.  So
-the loop of a restart has no step.  Nor has that of a later launch with the same limit.
+Without this *mark*, a script that resumes after its ``break`` would train on.  With it, the loop
+ends at once after a restart, and in a later launch if the exit's condition is still true.
 """
 
 from __future__ import annotations
@@ -17,13 +17,22 @@ from ftrain.runtime.step.lifecycle import StepLifecycle
 
 
 class Mark(NamedTuple):
-    """How a loop over steps was left.  It is saved with the step's number and the launch."""
+    """How the script has left a loop over steps.  Snapshots store these fields by name.
 
-    condition: str  # of the exit; "" if it can't be evaluated
-    indices: dict[str, int]  # the loop's own variables, such as the step
-    exits: bool = False  # it was left by sys.exit(0)
-    in_epoch: bool = False  # a resumed run enters the epoch, for the code after its steps
-    ends_training: bool = True  # else the loop over epochs goes on
+    Attributes:
+        condition: the text of the ``if`` around the exit; "" if it can't be evaluated.
+        indices: the integer variables of the ``for`` statement, such as the step.
+        exits: the exit was ``sys.exit(0)``.
+        in_epoch: a resumed run enters the epoch again, to run the code after its steps.
+        ends_training: no further epoch follows the exit.
+        last_epoch: the exit was in the last epoch.
+    """
+
+    condition: str
+    indices: dict[str, int]
+    exits: bool = False
+    in_epoch: bool = False
+    ends_training: bool = True
     last_epoch: bool = False
 
 
@@ -31,24 +40,30 @@ class LoopMarks:
     """Writes and reads the marks of one Session."""
 
     def __init__(self, lifecycle: StepLifecycle) -> None:
-        self.saw_stop = False  # the script has read that a stop is requested
+        # Once the script has read `session.stopping` as true, it leaves because of the stop.
+        self.saw_stop = False
         self._lifecycle = lifecycle
         self._run = lifecycle.run
 
     def state(self, mark: Mark) -> dict[str, Any] | None:
-        """What to save with the end of the open step; None if the script gives way to a stop."""
+        """The mark as the open step's snapshot stores it; None if a stop has caused the exit."""
         if self.saw_stop or STOPS.signalled:
             return None
         launch = launch_of(self._lifecycle.generation.environment)
         return {"step": self._run.step + 1, "launch": launch, "mark": mark._asdict()}
 
     def follow(self, exits: LoopExits | None) -> Mark | None:
-        """As the outermost loop begins: the restored mark, if the steps are to be left again.
+        """Called when the outermost loop begins.  Returns the restored mark if it still applies.
 
-        Unless it is ``in_epoch``, the whole loop has then ended.  It may raise SystemExit.
+        The whole loop has then ended, unless the mark is ``in_epoch``.
+
+        Raises:
+            SystemExit: the mark applies, and the script had left by ``sys.exit(0)``.
         """
-        lifecycle, run = self._lifecycle, self._run
-        left, run.restored_left = run.restored_left, None
+        lifecycle = self._lifecycle
+        run = self._run
+        left = run.restored_left
+        run.restored_left = None
         if left is None or left["step"] != run.step or run.finished:
             return None
         mark = Mark(**left["mark"])

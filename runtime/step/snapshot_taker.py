@@ -401,6 +401,8 @@ class SnapshotTaker:
             step = run.step + 1
             boundary = self._describe_open_step(step)
             aside.reached(step, accumulated=False, updated=True, skipped=False)
+            # An update that a GradScaler skips leaves the earlier boundary in place.
+            aside.drop()
             aside.describe(step, boundary)
         return aside
 

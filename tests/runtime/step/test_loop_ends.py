@@ -284,6 +284,22 @@ def test_a_restart_passes_the_loop_unless_an_error_has_ended_it(
         assert saved(tmp_path) == (99 if restarts and restart_trains else 4)
 
 
+def test_an_exit_after_a_skipped_update_is_saved(tmp_path, plain):
+    session = SESSION.replace("data=", "scaler=(scaler := torch.amp.GradScaler('cpu')), data=")
+    loop = """
+def end_at(step):
+    if step == limit: sys.exit()
+with session:
+    for step, batch in session.steps():
+        factor = torch.inf if step + 1 == limit else 1
+        scaler.scale(model(batch).square().mean() * factor).backward()
+        scaler.step(optimizer); scaler.update(); optimizer.zero_grad()
+        end_at(step + 1)
+"""
+    assert run(tmp_path, loop, 31, session).returncode == 0
+    assert saved(tmp_path) == 31
+
+
 def test_steps_that_a_loop_has_left_can_be_continued(tmp_path, plain):
     loop = """
 steps = session.steps()
