@@ -25,8 +25,8 @@ from ftrain.runtime.script.flow.program import Program
 from ftrain.runtime.script.functions import closure_cells, is_set_by_class
 from ftrain.runtime.script.look import Look
 from ftrain.runtime.script.objects import is_atom
+from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.user.held_values import HeldValue
 from ftrain.runtime.state.user.kept import KEPT, Place
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl

@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.state.user.held_values import HeldValue
+from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.user.kept import KEPT
 
 _CHANGES_MAX = 1000  # an epoch's changes are part of every snapshot

@@ -25,9 +25,9 @@ from ftrain.runtime.script.functions import (
     is_set_by_class,
     mentioned_names,
 )
+from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import generator_digest, is_generator
-from ftrain.runtime.state.user.held_values import HeldValue
 from ftrain.runtime.state.user.kept_instances import Instance, Instances, Numbering, Reference
 from ftrain.runtime.state.user.kept_objects import (
     can_store,

@@ -24,10 +24,10 @@ from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Park
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base import rank_process
+from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.loading.loss_watch import LossWatch
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.tensors.sharding import reshard
-from ftrain.runtime.state.user.held_values import HeldValue
 from ftrain.runtime.step.rollback.obstacles import FrameworkLoop, ObservedSteps, Obstacles
 from ftrain.runtime.step.rollback.replacement import RankReplacement, Replacement
 

@@ -11,7 +11,7 @@ import ftrain
 from ftrain.comms.errors import NumericsError
 from ftrain.runtime import session as session_module
 from ftrain.runtime.base import rank_process
-from ftrain.runtime.state.user.held_values import HeldValue
+from ftrain.runtime.script.put_back import HeldValue
 
 
 @pytest.fixture

@@ -23,7 +23,6 @@ import torch
 import xxhash
 
 from ftrain.runtime.extensions.checks.restart.generators import find_generators, state_holder
-from ftrain.runtime.extensions.checks.restart.positions import position_of
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach, Visits
 from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
@@ -38,6 +37,7 @@ from ftrain.runtime.script.objects import (
     items,
     subscript,
 )
+from ftrain.runtime.script.positions import position_of
 from ftrain.runtime.state.loading.resume_notes import BUFFER
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.run_state import RunState

@@ -32,11 +32,11 @@ from ftrain.runtime.extensions.checks.unsaved.storable import (
 )
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import module_of
+from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.models.nested import Captured
 from ftrain.runtime.state.tensors.sharding import reshard
 from ftrain.runtime.state.tensors.tensor_parts import parts_of, shard_of, storage_of
-from ftrain.runtime.state.user.held_values import HeldValue
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.user_state import ValueCheck
 from ftrain.runtime.state.values.samples import sample_digest
