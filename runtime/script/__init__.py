@@ -25,7 +25,11 @@ Live values:
 - ``objects.py``: looks into objects and classes without calling their properties or methods.
 - ``functions.py``: looks into functions: their closures, defaults and globals.
 - ``plain_values.py``: reads ``a.b`` and ``a[b]`` where that needs no property or operator.
-- ``budget.py``: limits how much is read in all, by a count that is equal in every process.
+- ``definitions.py``: takes functions and classes apart, for the keys of cached results.
+- ``positions.py``: reads how far a generator has come, without advancing it.
+- ``budget.py``: the limits on reading objects, counted equally in every process.
+- ``walk.py``: the traversal of objects within a budget.
+- ``put_back.py``: writes saved contents into the objects that the script already holds.
 - ``look.py``: the script's variables and attributes at one step boundary.
 
 Before the script runs, for the launcher:

@@ -1,22 +1,59 @@
-"""Limits the work of reading many values.  It is counted, so every process stops at the same place.
+"""``Budget``: the limits on reading the script's objects.
 
-One unit is about the cost of reading one small Python object.
+Everything is counted and nothing is timed, so every process stops at the same place.  Stored
+digests depend on where that is, so changing a reader's budget changes its stored format.
 """
 
 from __future__ import annotations
 
-ATOMS_PER_UNIT = 16  # numbers or references that are copied in C
+import sys
+from dataclasses import dataclass, replace
+
+UNLIMITED = sys.maxsize
+
+# Checkpoints hold samples of tensors with this many elements.
+ELEMENTS = 16
+
+# One unit of work is about the cost of reading one small Python object.  For that, C code can copy
+# this many numbers or references, or hash this many bytes.
+ATOMS_PER_UNIT = 16
 BYTES_PER_UNIT = 4096
-TENSOR_UNITS = 4  # for a tensor's sample, or an RNG's state
-_VALUE_UNITS_MIN = TENSOR_UNITS + 2  # so that a number, an RNG or a small tensor is always read
+
+# A tensor's sample, or the state of a random number generator, takes this many units.
+TENSOR_UNITS = 4
+
+# A number, a random number generator or a small tensor is read even when no work is left.
+_VALUE_UNITS_MIN = TENSOR_UNITS + 2
 
 
-class Allowance:
-    """The units that are left.  No value gets more than half, so that others still get some."""
+@dataclass(slots=True, kw_only=True)
+class Budget:
+    """How much may be read.  A reader sets the limits that it needs, and the others don't apply.
 
-    def __init__(self, units: int) -> None:
-        self.units = units
+    To keep count, a reader subtracts from the totals of a :meth:`copy`.
+    """
 
-    def for_one_value(self, after: int = 0) -> int:
-        """The most that the next value may take, once ``after`` more units are spent."""
-        return max((self.units - after) // 2, _VALUE_UNITS_MIN)
+    # Limits on the shape: the levels below the roots, the children of one container or object, the
+    # values on one level, and the elements in one tensor's sample.
+    depth: int = UNLIMITED
+    width: int = UNLIMITED
+    level_width: int = UNLIMITED
+    elements: int = ELEMENTS
+
+    # Totals: the objects that are opened, the items and attributes that are looked at, the bytes of
+    # strings and arrays that are read whole, and the units of work.
+    visits: int = UNLIMITED
+    items: int = UNLIMITED
+    nbytes: int = UNLIMITED
+    work: int = UNLIMITED
+
+    def copy(self) -> Budget:
+        """Returns a budget with the same limits, which can be spent without changing this one."""
+        return replace(self)
+
+    def work_for_one_value(self, after: int = 0) -> int:
+        """Returns the work that the next value may take, once ``after`` more units are spent.
+
+        No value gets more than half of what is left, so that later values still get some.
+        """
+        return max((self.work - after) // 2, _VALUE_UNITS_MIN)

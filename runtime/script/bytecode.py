@@ -119,3 +119,11 @@ def incremented_variables(code: CodeType) -> list[str]:
         if operation.argrepr == "+=" and following.opname.startswith("STORE_FAST"):
             names.add(following.argrepr.partition(",")[0])
     return sorted(names)
+
+
+def imported_modules(code: CodeType) -> Iterator[str]:
+    """The modules that the ``import`` statements in ``code``, or in code inside it, name."""
+    for part in code_in(code):
+        for operation in dis.get_instructions(part):
+            if operation.opname == "IMPORT_NAME":
+                yield operation.argval

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -150,3 +151,26 @@ def may_call_inherited(function: FunctionType, method: str, others: Collection[s
             if owner == "super" or owner[:1].isupper() or isinstance(variables.get(owner), type):
                 return True
     return False
+
+
+def runs_script_code(kind: type, *names: str) -> bool:
+    """Whether the class's method or property of one of these names is the script's own."""
+    for name in names:
+        definers = (base for base in classes(kind) if name in class_members(base))
+        member = class_members(next(definers, object)).get(name)
+        if any(is_scripts(module_of_function(function)) for function in functions_of(member)):
+            return True
+    return False
+
+
+def view_function(function: FunctionType) -> Collection[Any]:
+    """Returns all objects that a function refers to, so that a watch notices when one changes."""
+    variables = function.__globals__
+    parts = [function.__code__, variables, variables.get("__name__")]
+    parts += function.__defaults__ or ()
+    # Each kind of part follows its holder, so that none can pass for another.
+    for held in (function.__dict__, function.__kwdefaults__):
+        parts += (held, *held, *held.values()) if held else (None,)
+    for cell in function.__closure__ or ():
+        parts += (cell, *gc.get_referents(cell))
+    return parts

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.script.budget import Allowance
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
     MODULE_ATTRIBUTES,
@@ -94,9 +94,9 @@ class Look:
     has_trainer: bool = False
     left_out: list[str] = field(default_factory=list)  # labels of what a limit has cut short
 
-    def allowance(self) -> Allowance:
+    def allowance(self) -> Budget:
         """The work that reading the values may take.  Of the script, only the models raise it."""
-        return Allowance(_UNITS + _UNITS_PER_LAYER * len(self.layers))
+        return Budget(work=_UNITS + _UNITS_PER_LAYER * len(self.layers))
 
     def first_parts(self, parts: Mapping[str, Any], label: str) -> dict[str, Any]:
         """As many attributes or variables as one object may add.  More are noted as left out."""

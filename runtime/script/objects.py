@@ -84,6 +84,22 @@ def items(value: Any, limit: int) -> tuple[int, list[Any]]:
     return 0, []
 
 
+def keyed_items(value: Any, limit: int) -> list[tuple[Any, Any]]:
+    """The first items of a built-in container, each with its key or its index.
+
+    A set has none, because its order differs between processes.
+    """
+    kind = type(value)
+    if issubclass(kind, dict):
+        return list(islice(dict.items(value), limit))
+    return [] if issubclass(kind, set | frozenset) else list(enumerate(items(value, limit)[1]))
+
+
+def length(value: Any) -> int:
+    """The length of a built-in container; 0 for other objects."""
+    return items(value, 0)[0]
+
+
 def subscript(key: Any, position: int) -> str:
     """``[key]`` for a container's item with a built-in key.  A very long key is abbreviated."""
     is_long = (type(key) is str or type(key) is bytes) and len(key) > _KEY_LENGTH_MAX

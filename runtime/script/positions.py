@@ -7,29 +7,39 @@ import itertools
 from types import GeneratorType
 from typing import Any
 
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.bytecode import incremented_variables
 from ftrain.runtime.script.frames import local_variables
-from ftrain.runtime.state.values.walker import COUNTED
+from ftrain.runtime.script.walk import Walk
+
+COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
+"""The built-in iterators that can tell how many items they have left."""
 
 _COUNTERS = set(map(id, (*COUNTED, itertools.count)))
 _WRAPPERS = set(map(id, (GeneratorType, enumerate, itertools.islice)))
-_ITERATORS_MAX = 16
+_BUDGET = Budget(visits=16)
+
+
+def is_waiting(generator: Any) -> bool:
+    """Whether a generator is neither running nor finished."""
+    return not generator.gi_running and generator.gi_frame is not None
 
 
 def position_of(generator: Any) -> list[Any]:
-    """The iterators of its ``for`` loops that can tell their position, and its integer counters.
+    """Returns a generator's integer counters, and those iterators of its loops that can count.
 
     Its other variables may be random, and say nothing about where it is.
     """
-    found, pending = list[Any](), [generator]
-    for one in itertools.islice(pending, _ITERATORS_MAX):
-        if type(one) is GeneratorType:
-            if not one.gi_suspended or one.gi_frame is None:
+    position: list[Any] = []
+    walk = Walk([generator], _BUDGET, identify=None)
+    for iterator in walk:
+        if type(iterator) is GeneratorType:
+            if not iterator.gi_suspended or iterator.gi_frame is None:
                 continue
-            variables = local_variables(one.gi_frame)
-            counters = map(variables.get, incremented_variables(one.gi_code))
-            found += (counter for counter in counters if type(counter) is int)
-        for part in gc.get_referents(one):
-            found += [part] * (id(type(part)) in _COUNTERS)
-            pending += [part] * (id(type(part)) in _WRAPPERS)
-    return found
+            variables = local_variables(iterator.gi_frame)
+            counters = map(variables.get, incremented_variables(iterator.gi_code))
+            position += (counter for counter in counters if type(counter) is int)
+        parts = gc.get_referents(iterator)
+        position += (part for part in parts if id(type(part)) in _COUNTERS)
+        walk.add(part for part in parts if id(type(part)) in _WRAPPERS)
+    return position

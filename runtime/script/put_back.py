@@ -1,4 +1,4 @@
-"""Restores ``session.state`` into the objects that the script already refers to.
+"""Puts saved contents back into the objects that the script already refers to.
 
 After ``losses = session.state.setdefault("losses", [])`` a new process gets the restored list.  A
 process that rolls back in place still has the old one, which therefore has to stay in the state.
@@ -6,8 +6,10 @@ process that rolls back in place still has the old one, which therefore has to s
 
 from __future__ import annotations
 
+import random
 from argparse import Namespace
 from collections import deque
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +17,48 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.value_types import attributes_of, class_kind, set_attributes
-from ftrain.runtime.state.random_state import GENERATORS, generator_state, set_generator_state
+
+_GENERATORS = (random.Random, torch.Generator, np.random.RandomState, np.random.Generator)
+
+
+def put_back(live: Any, contents: Any) -> None:
+    """Replace the contents of a container, record, tensor, array or random number generator.
+
+    The contents of a record are its attributes by name, and those of a generator are its state.
+    """
+    if isinstance(live, dict | set):
+        live.clear()
+        live.update(contents)
+    elif isinstance(live, list | bytearray):
+        live[:] = contents
+    elif isinstance(live, deque):
+        live.clear()
+        live.extend(contents)
+    elif isinstance(live, torch.Tensor):
+        if _is_writable_with(live, contents):
+            live.detach().copy_(contents)
+        else:
+            live.data = contents
+    elif isinstance(live, np.ndarray):
+        np.copyto(live, contents)
+    elif _is_record(type(live)):
+        set_attributes(live, contents)
+    elif isinstance(live, random.Random):
+        live.setstate(contents)
+    elif isinstance(live, np.random.Generator):
+        live.bit_generator.state = contents
+    else:
+        live.set_state(contents)
+
+
+def remember(value: Any, undo: ExitStack) -> None:
+    """Make ``undo`` put the present contents back into ``value``, and into all that it holds."""
+    if isinstance(value, torch.Tensor):
+        undo.callback(_put_back_if_changed, value, value.detach().clone())
+    elif _is_mutable(value):
+        undo.callback(put_back, value, _copy_of_contents(value))
+    for child in value if isinstance(value, set) else _children(value).values():
+        remember(child, undo)
 
 
 class HeldValue:
@@ -31,22 +74,20 @@ class HeldValue:
         self._children = {key: HeldValue(child) for key, child in held.items()}
 
     def refill(self, live: Any, saved: Any) -> Any:
-        """What replaces ``live``: itself with the content of ``saved`` if it is the held value."""
+        """Returns ``live`` with the contents of ``saved`` if it is held; otherwise ``saved``."""
         if live is not self._value or type(live) is not type(saved):
             return saved
-        content = self.merged(_children(live), _children(saved))
-        if isinstance(live, dict | set):
-            live.clear()
-            live.update(content if isinstance(live, dict) else saved)
-        elif isinstance(live, list | deque | bytearray):
-            live.clear()
-            live.extend(saved if isinstance(live, bytearray) else content.values())
-        elif isinstance(live, tuple):
-            return getattr(live, "_make", type(live))(list(content.values()))
-        elif _has_attributes(live):
-            set_attributes(live, content)
-        elif not _copy_leaf(live, saved):
+        children = self.merged(_children(live), _children(saved))
+        if isinstance(live, tuple):
+            return getattr(live, "_make", type(live))(list(children.values()))
+        if not _is_mutable(live) or (isinstance(live, np.ndarray) and live.shape != saved.shape):
             return saved
+        if isinstance(live, list | deque):
+            put_back(live, children.values())
+        elif isinstance(live, dict) or _is_record(type(live)):
+            put_back(live, children)
+        else:
+            put_back(live, _generator_state(saved) if isinstance(live, _GENERATORS) else saved)
         return live
 
     def merged(self, live: dict[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
@@ -59,29 +100,51 @@ class HeldValue:
         }
 
 
-def _has_attributes(value: Any) -> bool:
-    return isinstance(value, SimpleNamespace | Namespace) or class_kind(type(value)) == "dataclass"
+def _is_record(kind: type) -> bool:
+    """Whether the class is a namespace, or a dataclass that a snapshot can hold."""
+    return issubclass(kind, SimpleNamespace | Namespace) or class_kind(kind) == "dataclass"
+
+
+def _is_mutable(value: Any) -> bool:
+    """Whether :func:`put_back` can write to the value."""
+    if isinstance(value, np.ndarray):
+        return value.flags.writeable
+    kinds = (dict, set, list, deque, bytearray, torch.Tensor, *_GENERATORS)
+    return isinstance(value, kinds) or _is_record(type(value))
 
 
 def _children(value: Any) -> dict[Any, Any]:
+    """Returns what a container or a record holds, by the keys that a saved copy has too."""
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))
-    return dict(attributes_of(value)) if _has_attributes(value) else {}
+    return attributes_of(value) if _is_record(type(value)) else {}
 
 
-def _copy_leaf(live: Any, saved: Any) -> bool:
-    """Give a tensor, an array or a generator the content of another; False for other values."""
-    if isinstance(live, torch.Tensor):
-        if live.shape != saved.shape or live.layout is not torch.strided:
-            live.data = saved
-        else:
-            live.detach().copy_(saved)
-    elif isinstance(live, np.ndarray) and live.flags.writeable and live.shape == saved.shape:
-        np.copyto(live, saved)
-    elif isinstance(live, GENERATORS):
-        set_generator_state(live, generator_state(saved))
-    else:
-        return False
-    return True
+def _copy_of_contents(value: Any) -> Any:
+    if isinstance(value, list | deque | set | bytearray | np.ndarray):
+        return value.copy()
+    if isinstance(value, dict) or _is_record(type(value)):
+        return _children(value)
+    return _generator_state(value)
+
+
+def _generator_state(generator: Any) -> Any:
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
+    return generator.get_state()
+
+
+def _is_writable_with(live: torch.Tensor, saved: torch.Tensor) -> bool:
+    return live.shape == saved.shape and live.layout is torch.strided
+
+
+def _put_back_if_changed(live: torch.Tensor, saved: torch.Tensor) -> None:
+    # Autograd and the change detectors count every write, even one that changes nothing.
+    if not (_is_writable_with(live, saved) and torch.equal(live, saved)):
+        put_back(live, saved)

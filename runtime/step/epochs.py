@@ -19,10 +19,10 @@ from typing import Any
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.script.loop import LoopExits, Place, loop_head
+from ftrain.runtime.script.put_back import remember
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState, write_counts
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.user.user_state import remember
 from ftrain.runtime.step.lifecycle import StepLifecycle, no_batch
 from ftrain.runtime.step.loop_end import LoopEnd
 from ftrain.runtime.step.loop_marks import Mark

@@ -27,11 +27,12 @@ from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.environment import variable
 from ftrain.comms.generated import job_ids, without_job_ids, without_times
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.callees import optimizes
 from ftrain.runtime.script.flow.code_digest import Code, Read, code_of
 from ftrain.runtime.script.flow.influence import is_near_now
 from ftrain.runtime.script.flow.program import words
-from ftrain.runtime.script.functions import closure_of
+from ftrain.runtime.script.functions import closure_of, globals_of_function
 from ftrain.runtime.script.guesses import is_harmless
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
@@ -48,18 +49,17 @@ from ftrain.runtime.script.source import definitions_of
 from ftrain.runtime.script.syntax import nodes_in
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.samples import has_memory
-from ftrain.runtime.state.values.walker import Budget, Walker
+from ftrain.runtime.state.values.walker import Walker
 
 _NAMES_MAX = 4096
-_DEPTH_MAX = 6
-_KEYS_MAX = 512  # of a mapping or an object, with a name for each
-_ITEMS_MAX = 16  # of a sequence, likewise
+# The width is that of a mapping or an object with a name for each part.  The totals are for the
+# long sequences and the arrays that one description reads in full.
+_BUDGET = Budget(depth=6, width=512, items=1 << 20, nbytes=1 << 30)
+_ITEMS_MAX = 16  # of a sequence with a name for each
 _SAMPLE_MAX = 1024  # of a larger one, for its digest
 _SHOWN_MAX = 28  # characters
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
-_HASHED_BYTES_MAX = 1 << 30  # of the arrays that one description reads in full
-_HASHED_ITEMS_MAX = 1 << 20  # of its long sequences
-_ITEMS_PER_PART = 8  # an array or a container in one of them takes as long as so many numbers
+_ITEMS_PER_PART = 8  # an array or a container in a long sequence takes as long as so many numbers
 _COPY_BYTES_MAX = 1 << 24
 _JOB_ID_MIN = 3  # characters; a shorter one would match too many settings
 _DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
@@ -115,8 +115,7 @@ class Description:
         self._reads_code = reads_code
         self._released = released
         self._job_ids = [] if released else [one for one in job_ids() if len(one) >= _JOB_ID_MIN]
-        self._bytes_left = 0 if released else _HASHED_BYTES_MAX
-        self._items_left = _HASHED_ITEMS_MAX
+        self._left = _BUDGET.copy()
         self._seen = set(skipped)
         self._alive: list[object] = []  # so that no other object gets an id that was seen
         self._texts: dict[str, list[str]] = {}
@@ -139,7 +138,7 @@ class Description:
 
     def add_all(self, prefix: str, values: Mapping[Any, Any], depth: int = 0) -> None:
         """Add the items of a mapping, other than the harmless ones."""
-        for key in list(islice(values, _KEYS_MAX)):
+        for key in list(islice(values, _BUDGET.width)):
             if not is_harmless(str(key), selects=self._selects):
                 self.add(f"{prefix}{key}", _item(values, key), depth)
 
@@ -149,7 +148,7 @@ class Description:
             value = _absolute(os.fsdecode(value))
         if (text := self._plain(value)) is not None:
             self.add_text(name, text)
-        elif id(value) in self._seen or depth > _DEPTH_MAX or len(self._texts) >= _NAMES_MAX:
+        elif id(value) in self._seen or depth > _BUDGET.depth or len(self._texts) >= _NAMES_MAX:
             return
         elif _is_sequence(value):
             self._add_sequence(name, value, depth + 1)
@@ -189,7 +188,7 @@ class Description:
         is_own = is_scripts(module_of(type(owner)))
         return {
             name: value
-            for name, value in attributes(owner, _KEYS_MAX).items()
+            for name, value in attributes(owner, _BUDGET.width).items()
             if isinstance(name, str) and name not in MODULE_ATTRIBUTES and name not in written
             if name[:1] != "_" or (is_own and type(value) in (int, float))
             if not (callable(value) and defines(type(owner), name))  # a wrapper of its method
@@ -288,7 +287,7 @@ class Description:
 
     def _add_mapping(self, name: str, value: Mapping[Any, Any], depth: int) -> None:
         keys = list(islice(value, _SAMPLE_MAX))
-        if len(keys) <= _KEYS_MAX and all(type(key) is str for key in keys):
+        if len(keys) <= _BUDGET.width and all(type(key) is str for key in keys):
             self.add_all(f"{name}.", value, depth)
             return
         plain = functools.partial(self._plain, is_data=True)
@@ -335,9 +334,9 @@ class Description:
 
     def _hashed(self, array: Any) -> str:
         """The digest of a whole array; "" if it is not in this host's memory, or is too large."""
-        if self._released or not _is_in_memory(array) or array.nbytes > self._bytes_left:
+        if self._released or not _is_in_memory(array) or array.nbytes > self._left.nbytes:
             return ""
-        self._bytes_left -= array.nbytes
+        self._left.nbytes -= array.nbytes
         digest = xxhash.xxh3_64(f"{array.dtype} {tuple(array.shape)}".encode())
         _hash_elements(digest, array.detach() if isinstance(array, torch.Tensor) else array)
         return digest.hexdigest()
@@ -355,8 +354,8 @@ class Description:
             folder, slash, rest = os.fsdecode(value).rpartition("/")
             is_path = slash and " " not in folder
             return self._folder(folder) + slash + rest if is_path else folder + slash + rest
-        self._items_left -= _ITEMS_PER_PART
-        if id(value) in self._seen or depth > _DEPTH_MAX:
+        self._left.items -= _ITEMS_PER_PART
+        if id(value) in self._seen or depth > _BUDGET.depth:
             return ""
         if isinstance(value, torch.Tensor | np.ndarray):
             if not self.reads_arrays or isinstance(value, torch.nn.Parameter):
@@ -364,7 +363,7 @@ class Description:
             arrays.append(value)
             return self._hashed(value)
         if _is_mapping(value):
-            keys = islice(value, _KEYS_MAX)
+            keys = islice(value, _BUDGET.width)
             kept = [key for key in keys if not is_harmless(str(key), selects=self._selects)]
             value = [one for key in kept for one in (key, _item(value, key))]
         elif not _is_sequence(value):
@@ -378,9 +377,9 @@ class Description:
         texts: list[str] = []
         for item in items:
             # However much has been read before, the beginning of a sequence counts.
-            if self._items_left <= 0 and (depth > 1 or len(texts) >= _SAMPLE_MAX):
+            if self._left.items <= 0 and (depth > 1 or len(texts) >= _SAMPLE_MAX):
                 break
-            self._items_left -= 1
+            self._left.items -= 1
             texts.append(self._contents(item, arrays, depth))
         if is_unordered:
             texts = [] if is_set and len(texts) < len(items) else sorted(texts)
@@ -420,7 +419,7 @@ class Description:
         code = code_of(function, released=self._released, owner=owner)
         if code is not None and id(function) not in self._seen:
             self.skip(function)
-            variables = function.__globals__ | closure_of(function)
+            variables = globals_of_function(function) | closure_of(function)
             name = function.__qualname__.replace(".<locals>", "")
             self.add_code(f"the code of {name}", code, function.__module__, variables)
         return code

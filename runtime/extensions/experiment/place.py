@@ -7,8 +7,8 @@ import re
 from argparse import Namespace
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from functools import reduce
 from itertools import islice
-from operator import attrgetter
 from pathlib import PurePath
 from types import FrameType, SimpleNamespace
 from typing import Any
@@ -21,6 +21,7 @@ from ftrain.comms.generated import differs_by_job_id, without_times
 from ftrain.runtime.extensions.experiment.facts import Folder
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.bytecode import loop_targets
 from ftrain.runtime.script.frames import (
     callers,
@@ -30,8 +31,21 @@ from ftrain.runtime.script.frames import (
     script_frames,
     visible_variables,
 )
+from ftrain.runtime.script.functions import runs_script_code
 from ftrain.runtime.script.modules import is_outside_site_packages, is_scripts
-from ftrain.runtime.script.objects import attributes, defines, module_of, packages_of
+from ftrain.runtime.script.objects import (
+    attributes,
+    class_members,
+    classes,
+    defines,
+    items,
+    keyed_items,
+    length,
+    module_of,
+    packages_of,
+)
+from ftrain.runtime.script.plain_values import NeedsCodeError, attribute_of, is_config, item_of
+from ftrain.runtime.script.walk import Walk
 
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
@@ -39,9 +53,9 @@ _OUTPUTS = (
 )
 _OUTPUT_NAME = re.compile(r"(^|\.)(out|output)_?(dir|folder|path|file)$", re.IGNORECASE)
 _RECORDS = (Namespace, SimpleNamespace)
-_KEYS_MAX = 512  # of one mapping or object
-_SETTINGS_MAX = 1 << 14  # at one depth
-_ITEMS_MAX, _DEPTH_MAX, _CHARACTERS_MAX = 32, 3, 60
+_SETTINGS_BUDGET = Budget(depth=3, width=512, level_width=1 << 14)
+_TEXT_BUDGET = Budget(depth=3, width=32)
+_CHARACTERS_MAX = 60
 
 
 def loop_variables() -> dict[str, str]:
@@ -55,9 +69,8 @@ def loop_variables() -> dict[str, str]:
         module = global_variables(frame)
         values = {name: variables.get(name, module.get(name)) for name in loop_targets(frame)}
         for name, value in variables.items():  # Optuna's loop is not the script's
-            is_trial = type(value).__module__.startswith("optuna.") and hasattr(
-                value, "suggest_int"
-            )
+            kind = type(value)
+            is_trial = module_of(kind).startswith("optuna.") and defines(kind, "suggest_int")
             if is_trial and value is not trial:
                 trial, values[name] = value, value.params
         for name, value in values.items():
@@ -74,30 +87,71 @@ def _is_launcher(frame: FrameType) -> bool:
 
 
 def _text(value: Any, depth: int) -> str:
-    """``value`` as text; empty if it may be large, or differ between processes."""
-    if isinstance(value, int | float | np.number):
-        return str(value)
-    if isinstance(value, str | os.PathLike):
-        return without_times(text if (text := str(value)).isprintable() else ascii(text))
-    if depth >= _DEPTH_MAX:
+    """Returns ``value`` as text; empty if it may be large, or differ between processes."""
+    kind = type(value)
+    if issubclass(kind, int | float | np.number):
+        return _plain_str(value)
+    if issubclass(kind, str | os.PathLike):
+        text = _plain_str(value)
+        return without_times(text if text.isprintable() else ascii(text))
+    if depth >= _TEXT_BUDGET.depth:
         return ""
-    if isinstance(value, Mapping):
-        pairs = ((key, _text(one, depth + 1)) for key, one in islice(value.items(), _ITEMS_MAX))
+    if issubclass(kind, Mapping):
+        pairs = ((key, _text(item, depth + 1)) for key, item in _first_items(value))
         inner = ", ".join(f"{key}: {text}" for key, text in pairs if text and type(key) is str)
         return inner and f"{{{inner}}}"
-    if isinstance(value, list | tuple) and len(value) <= _ITEMS_MAX:
-        inner = ", ".join(filter(None, (_text(one, depth + 1) for one in value)))
+    if issubclass(kind, list | tuple) and length(value) <= _TEXT_BUDGET.width:
+        texts = (_text(item, depth + 1) for item in items(value, _TEXT_BUDGET.width)[1])
+        inner = ", ".join(filter(None, texts))
         return inner and f"({inner})"
     return ""
 
 
+def _plain_str(value: Any) -> str:
+    """Returns ``str(value)``.  Where the script defines that, the built-in value's text or ""."""
+    kind = type(value)
+    # The default __str__ calls __repr__.
+    uses_repr = not any("__str__" in class_members(base) for base in classes(kind)[:-1])
+    if not runs_script_code(kind, "__repr__" if uses_repr else "__str__"):
+        return str(value)
+    if issubclass(kind, str):
+        return str.__str__(value)
+    if issubclass(kind, int):
+        return int.__repr__(value)
+    return float.__repr__(value) if issubclass(kind, float) else ""
+
+
+def _first_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
+    """Yields a mapping's first items, without those that only the script's code could give."""
+    kind = type(mapping)
+    width = _TEXT_BUDGET.width
+    if is_config(mapping):
+        for key in islice(mapping, width):
+            with suppress(NeedsCodeError):
+                yield key, item_of(mapping, key)
+    elif runs_script_code(kind, "items", "__iter__", "__getitem__"):
+        yield from keyed_items(mapping, width)
+    else:
+        yield from islice(mapping.items(), width)
+
+
 def output_of(trainer: object) -> str:
-    """The absolute path of its output folder, or a URL; empty if none is known."""
+    """Returns the absolute path or the URL of a trainer's output folder; empty if none is known."""
     for path in _OUTPUTS:
-        with suppress(AttributeError):
-            if isinstance(folder := attrgetter(path)(trainer), str | os.PathLike):
-                return _absolute(os.fsdecode(folder) or ".")
+        with suppress(AttributeError, LookupError, NeedsCodeError):
+            folder: Any = reduce(_trainer_attribute, path.split("."), trainer)
+            if _is_path(folder, os.PathLike):
+                return _absolute(_path_text(folder) or ".")
     return ""
+
+
+def _trainer_attribute(owner: Any, name: str) -> Any:
+    """Returns ``owner.name``.  A framework's property may run for that, but not the script's."""
+    kind = type(owner)
+    getter = name if defines(kind, name) else "__getattr__"
+    if is_config(owner) or runs_script_code(kind, getter, "__getattribute__"):
+        return attribute_of(owner, name)
+    return getattr(owner, name)
 
 
 def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
@@ -105,17 +159,14 @@ def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
 
     They may be variables, or a few levels deep in its arguments and configurations.
     """
-    level: list[tuple[str, Any]] = []
-    for frame in script_frames():
-        level += visible_variables(frame).items()
+    variables = [pair for frame in script_frames() for pair in visible_variables(frame).items()]
     found: dict[str, str] = {}
-    for _ in range(_DEPTH_MAX + 1):
-        named = ((name, value) for name, value in level if _OUTPUT_NAME.search(name))
-        for name, value in named:
-            if (files or _is_folder_name(name)) and (path := _absolute(value)):
-                found.setdefault(name, path)
-        parts = (pair for name, value in level for pair in _settings_in(name, value))
-        level = list(islice(parts, _SETTINGS_MAX))
+    walk = Walk(variables, _SETTINGS_BUDGET, identify=None)
+    for name, value in walk:
+        is_wanted = _OUTPUT_NAME.search(name) and (files or _is_folder_name(name))
+        if is_wanted and (path := _absolute(value)):
+            found.setdefault(name, path)
+        walk.add(_settings_in(name, value))
     if found:
         call.output = found.pop(next(filter(_is_folder_name, found), next(iter(found))))
         call.other_outputs = found
@@ -130,27 +181,44 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     kind = type(value)
     if name.rpartition(".")[2].startswith("__"):
         return
-    if "omegaconf" in packages_of(kind) and isinstance(value, Mapping):
-        for key in islice(value, _KEYS_MAX):
-            # Reading a value resolves it, which may call the script's resolvers.
-            is_wanted = _OUTPUT_NAME.search(str(key))
-            with suppress(Exception):  # OmegaConf's, for a missing value
-                yield f"{name}.{key}", value[key] if is_wanted else vars(value)["_content"][key]
+    width = _SETTINGS_BUDGET.width
+    if "omegaconf" in packages_of(kind) and issubclass(kind, Mapping):
+        for key in islice(value, width):
+            key_text = _plain_str(key)
+            # Only the wanted values are resolved.  One that is missing, or that needs a resolver
+            # of the script, raises an error and is left out.
+            with suppress(Exception):
+                is_wanted = _OUTPUT_NAME.search(key_text)
+                part = item_of(value, key) if is_wanted else vars(value)["_content"][key]
+                yield f"{name}.{key_text}", part
         return
     if issubclass(kind, dict):
-        held = dict(islice(dict.items(value), _KEYS_MAX))
+        held = keyed_items(value, width)
     elif issubclass(kind, _RECORDS) or defines(kind, "__dataclass_fields__"):
-        held = attributes(value, _KEYS_MAX)
+        held = list(attributes(value, width).items())
     else:
-        held = attributes(value, _KEYS_MAX) if is_scripts(module_of(kind)) else {}
-    yield from ((f"{name}.{key}", one) for key, one in held.items() if type(key) is str)
+        held = list(attributes(value, width).items()) if is_scripts(module_of(kind)) else []
+    yield from ((f"{name}.{key}", part) for key, part in held if type(key) is str)
+
+
+def _is_path(value: Any, path_class: type) -> bool:
+    """Whether it is a string, or a ``path_class`` whose text is not made by the script's code."""
+    kind = type(value)
+    if issubclass(kind, str):
+        return True
+    return issubclass(kind, path_class) and not runs_script_code(kind, "__fspath__", "__str__")
+
+
+def _path_text(path: Any) -> str:
+    """Returns a path as a built-in string, even if it is one of a subclass, such as an enum."""
+    return str.__str__(os.fsdecode(path))
 
 
 def _absolute(value: Any) -> str:
     """A path or URL in one spelling; empty for any other value."""
-    if not issubclass(type(value), str | PurePath) or not str(value):
+    path = _path_text(value) if _is_path(value, PurePath) else ""
+    if not path:
         return ""
-    path = os.fsdecode(value)
     path = path if "://" in path else os.path.abspath(path)
     return path.encode(errors="replace").decode()
 

@@ -9,18 +9,20 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ftrain.runtime.script.functions import functions_of, parts_of_code
+from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.functions import closure_of, functions_of, parts_of_code
 from ftrain.runtime.script.look import own_classes
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, is_atom, items
+from ftrain.runtime.script.walk import Walk
 
-_VISITS_MAX = 200_000
-_ITEMS_MAX = 256  # of a container; a longer one holds data
+# A wider container holds data.
+_BUDGET = Budget(width=256, visits=200_000)
 _NEVER_IN_A_STEP = {"__init__", "__post_init__", "__new__", "__init_subclass__", "__repr__"}
 _NEVER_IN_A_STEP |= {"__str__", "__getstate__", "__setstate__", "__reduce__", "__del__"}
 _NEVER_IN_A_STEP |= {"__eq__", "__hash__"}  # a dataclass's mention all of its fields
@@ -33,64 +35,70 @@ class Mentions:
 
     def __init__(self, packages: Collection[str]) -> None:
         self._packages = packages
+        self._walk: Walk[Any] = Walk([], _BUDGET)
+
+        # The results.  They are incomplete if the budget has run out.
         self.names: set[str] = set()
         self.functions: list[FunctionType] = []
         self.complete = True
-        self._seen: dict[int, Any] = {}
-        self._unnamed: dict[str, list[Any]] = defaultdict(list)  # until code mentions the name
-        self._pending: list[Any] = []
+
+        # Values wait here, by name, until some code mentions that name.
+        self._unmentioned: dict[str, list[Any]] = defaultdict(list)
 
     def offer(self, values: Iterable[tuple[str, Any]]) -> None:
         """Add values that count once their names are mentioned."""
         for name, value in values:
-            if not is_atom(value):
-                (self._pending if name in self.names else self._unnamed[name]).append(value)
+            if name in self.names:
+                self._add([value])
+            elif not is_atom(value):
+                self._unmentioned[name].append(value)
 
     def follow(self, names: Iterable[str], values: Iterable[Any] = ()) -> None:
         """Add all that these names and values lead to."""
         self._mention(names)
-        self._pending += values
-        while self._pending and self.complete:
-            value = self._pending.pop()
-            if not is_atom(value) and id(value) not in self._seen:
-                self._seen[id(value)] = value
+        self._add(values)
+        if self.complete:
+            for value in self._walk:
                 self._visit(value)
-            self.complete = len(self._seen) < _VISITS_MAX
+            self.complete = len(self._walk.seen) < _BUDGET.visits
+
+    def _add(self, values: Iterable[Any]) -> None:
+        self._walk.add(filterfalse(is_atom, values))
 
     def _mention(self, names: Iterable[str]) -> None:
         for name in set(names) - self.names:
             self.names.add(name)
-            self._pending += self._unnamed.pop(name, ())
+            self._add(self._unmentioned.pop(name, ()))
 
     def _visit(self, value: Any) -> None:
         kind = type(value)
         if kind is FunctionType:
             self._function(value)
         elif kind is MethodType or issubclass(kind, partial):
-            self._pending += parts_of_code(value).values()
+            self._add(parts_of_code(value).values())
         elif issubclass(kind, type):
             self._class(value)
         elif issubclass(kind, ModuleType):
             self._globals(globals_of(value))
         elif functions := functions_of(value):
-            self._pending += functions
+            self._add(functions)
         else:
             held = attributes(value, PARTS_MAX)
             self.offer(held.items())
-            self._pending += (kind, held.get("__wrapped__"), *items(value, _ITEMS_MAX)[1])
+            self._add([kind, held.get("__wrapped__"), *items(value, _BUDGET.width)[1]])
 
     def _class(self, kind: type) -> None:
         for base in own_classes(kind):
             for name, member in class_members(base).items():
                 is_implicit = name.startswith("__") or name in _CALLED_BY_TORCH
                 if is_implicit and name not in _NEVER_IN_A_STEP:
-                    self._pending.append(member)
+                    self._add([member])
                 elif not is_implicit:
                     self.offer([(name, member)])
 
     def _globals(self, variables: Mapping[str, Any]) -> None:
-        if id(variables) not in self._seen and self._follows(variables):
-            self._seen[id(variables)] = variables
+        if id(variables) not in self._walk.seen and self._follows(variables):
+            self._walk.seen.add(id(variables))
             self.offer(list(variables.items()))
 
     def _follows(self, variables: Mapping[str, Any]) -> bool:
@@ -98,17 +106,16 @@ class Mentions:
         return module.partition(".")[0] in self._packages or is_scripts(module)
 
     def _function(self, function: FunctionType) -> None:
-        for cell in function.__closure__ or ():  # a framework's decorator leads to what it wraps
-            with suppress(ValueError):  # not assigned yet
-                self._pending.append(cell.cell_contents)
+        # The closure of a framework's decorator leads to the function that it wraps.
+        self._add(closure_of(function).values())
         if not self._follows(function.__globals__):
             return
         self.functions.append(function)
-        self._pending += (*(function.__defaults__ or ()), function.__kwdefaults__)
+        self._add([*(function.__defaults__ or ()), function.__kwdefaults__])
         self._globals(function.__globals__)
         names = set(names_in(function.__code__))
         self._mention(names)
-        self._pending += _imported(names, str(function.__globals__.get("__package__")))
+        self._add(_imported(names, str(function.__globals__.get("__package__"))))
 
 
 def names_in(code: CodeType) -> Iterator[str]:

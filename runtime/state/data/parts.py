@@ -14,6 +14,9 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
+from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.put_back import put_back
+from ftrain.runtime.script.walk import Walk, id_of_value
 from ftrain.runtime.state.data.kept_attributes import KeptAttributes
 from ftrain.runtime.state.data.libraries import library_state
 from ftrain.runtime.state.data.libraries.base import LibraryState
@@ -36,7 +39,8 @@ Encoded = dict[str, bytes]
 _PART_NAMES = {"sampler", "batch_sampler", "dataset", "collate_fn", "transform", "transforms"}
 _PART_NAMES |= {"data_collator"}  # inside the collate function of Hugging Face's Trainer
 _PART_LISTS = {"transforms", "datasets", "pipeline"}
-_ATTRIBUTE_ITEMS_MAX = 100_000  # a changed attribute is part of every snapshot
+# A changed attribute is part of every snapshot, so it must be small.
+_ATTRIBUTE_BUDGET = Budget(items=100_000)
 
 
 class DataParts:
@@ -47,7 +51,7 @@ class DataParts:
     """
 
     def __init__(self, data: Any, *, root_state: bool = True) -> None:
-        self.parts = dict(_walk("data", data, set()))  # outermost first
+        self.parts = _find_parts(data)  # outermost first
         self.libraries = {
             name: state for name, part in self.parts.items() if (state := library_state(part))
         }
@@ -204,7 +208,7 @@ class DataParts:
             part, key, initial = self._attributes[name]
             live, value = getattr(part, key, None), decode_tree(changed.get(name, initial))
             if isinstance(live, list):
-                live[:] = value
+                put_back(live, value)
             else:
                 setattr(part, key, value)
 
@@ -296,25 +300,32 @@ def _vars(part: Any) -> Mapping[str, Any]:
     return {} if isinstance(part, type | ModuleType) else getattr(part, "__dict__", {})
 
 
-def _walk(name: str, part: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    if part is None or isinstance(part, type) or id(part) in seen:
-        return
-    seen.add(id(part))
-    yield name, part
-    closed = library_state(part) is not None
-    for key, value in _vars(part).items():
-        if (closed and key.startswith("_")) or (
-            isinstance(part, DataLoader) and key == "_iterator"
-        ):
+def _find_parts(data: Any) -> dict[str, Any]:
+    """Returns ``data`` and the parts nested in it by their paths, each before its own parts."""
+    parts = {}
+    walk = Walk([("data", data)], Budget(), identify=id_of_value, depth_first=True)
+    for path, part in walk:
+        if part is not None and not isinstance(part, type):
+            parts[path] = part
+            walk.add(_inner_parts(path, part))
+    return parts
+
+
+def _inner_parts(path: str, part: Any) -> Iterator[tuple[str, Any]]:
+    """Yields the parts that are attributes of ``part``, or items of its attributes."""
+    is_librarys = library_state(part) is not None
+    for name, value in _vars(part).items():
+        if is_librarys and name.startswith("_"):
+            continue
+        if isinstance(part, DataLoader) and name == "_iterator":
             continue
         if type(value) in (list, tuple, dict):
             items = value.values() if isinstance(value, dict) else value
             # Only the first item is examined: the container may hold millions of samples.
-            if key in _PART_LISTS or _is_part(next(iter(items), None)):
-                for number, item in enumerate(items):
-                    yield from _walk(f"{name}.{key}.{number}", item, seen)
-        elif key in _PART_NAMES or _is_part(value):
-            yield from _walk(f"{name}.{key}", value, seen)
+            if name in _PART_LISTS or _is_part(next(iter(items), None)):
+                yield from ((f"{path}.{name}.{number}", item) for number, item in enumerate(items))
+        elif name in _PART_NAMES or _is_part(value):
+            yield f"{path}.{name}", value
 
 
 def _is_part(value: Any) -> bool:
@@ -336,11 +347,11 @@ def _decides_order(part: Any) -> bool:
 def _is_counter_or_indices(value: Any) -> bool:
     """Whether to save it.  Not flags, None or empty containers: they often guard lazy opens."""
     pending, items = [value], 0
-    while pending and items <= _ATTRIBUTE_ITEMS_MAX:
+    while pending and items <= _ATTRIBUTE_BUDGET.items:
         one = pending.pop()
         if type(one) in (list, tuple, dict):
             items += len(one)
-            if items <= _ATTRIBUTE_ITEMS_MAX:
+            if items <= _ATTRIBUTE_BUDGET.items:
                 pending.extend(one.items() if isinstance(one, dict) else one)
         elif type(one) is np.ndarray and one.dtype.kind in "iuf":
             items += one.size
@@ -350,4 +361,4 @@ def _is_counter_or_indices(value: Any) -> bool:
             items += len(one) // 8
         elif type(one) not in (int, float, np.int64):
             return False
-    return type(value) is int or (type(value) is not str and 0 < items <= _ATTRIBUTE_ITEMS_MAX)
+    return type(value) is int or (type(value) is not str and 0 < items <= _ATTRIBUTE_BUDGET.items)

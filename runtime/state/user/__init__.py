@@ -1,7 +1,6 @@
 """The script's own values, which it saves through ``session.state`` or ``ftrain.keep``.
 
-- ``user_state.py``: which values ``session.state`` accepts, and how changes to them are undone.
-- ``held_values.py``: restores ``session.state`` into the objects that the script already holds.
+- ``user_state.py``: which values ``session.state`` accepts.
 - ``kept.py``: ``ftrain.keep``, which saves variables and attributes wherever they are.
 - ``kept_objects.py``: what ``ftrain.keep`` can store whole, and what only by its attributes.
 - ``kept_instances.py``: matches each epoch's kept objects with the saved ones after a restart.

@@ -14,6 +14,7 @@ import torch
 
 from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.value_types import class_kind, take_apart
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import is_outside_site_packages
 from ftrain.runtime.script.objects import (
     CONTAINERS,
@@ -23,12 +24,13 @@ from ftrain.runtime.script.objects import (
     items,
     module_of,
 )
+from ftrain.runtime.script.walk import Walk, id_of_value
 
 _SIMPLE = (int, float, complex, str, bytes, np.generic, np.ndarray, torch.Tensor, Enum, torch.dtype)
 _BUILT_IN = (*_SIMPLE, *CONTAINERS, type, FunctionType)
 _NOT_PLAIN = {"ftrain", "torch", "numpy", *sys.stdlib_module_names}
-_DEPTH_MAX = 3
-_ITEMS_MAX = 16  # that stand for all of a container
+# The first items of a container stand for all of it.
+_BUDGET = Budget(depth=3, width=16)
 
 
 def has_state(kind: type) -> bool:
@@ -42,12 +44,12 @@ def can_store(value: Any, depth: int = 0) -> bool:
     if value is None or issubclass(kind, _SIMPLE):
         return not (issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf)
     if issubclass(kind, CONTAINERS):
-        inside = items(value, _ITEMS_MAX)[1]
+        inside = items(value, _BUDGET.width)[1]
     elif _is_record(kind):
         inside = list(attributes(value).values())
     else:
         return not is_outside_site_packages(module_of(kind)) and take_apart(value) is not None
-    return depth > _DEPTH_MAX or all(can_store(one, depth + 1) for one in inside)
+    return depth > _BUDGET.depth or all(can_store(one, depth + 1) for one in inside)
 
 
 def can_keep(value: Any) -> bool:
@@ -71,18 +73,20 @@ def is_kept_in_parts(value: object) -> bool:
 def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
     """Yield dotted path, holder, name and value for each storable attribute of ``value``, and of
     the objects of its own package that it holds."""
-    pending, seen = [("", value)], {id(value)}
-    for path, holder in pending:
+    package = _package(type(value))
+    # The depth is taken from the path, which counts the dots in an attribute's name too.
+    walk = Walk([("", value)], Budget(), identify=id_of_value)
+    for path, holder in walk:
         is_class = issubclass(type(holder), type)
         for name, part in list((class_members(holder) if is_class else attributes(holder)).items()):
             kind = type(part)
-            if name.startswith("__") or id(part) in seen or issubclass(kind, type | FunctionType):
+            if name.startswith("__") or part is value or issubclass(kind, type | FunctionType):
                 continue
             if not (_is_record(kind) or is_kept_in_parts(part)):
-                yield from [(path + name, holder, name, part)] * can_store(part)
-            elif _package(kind) == _package(type(value)) and path.count(".") < _DEPTH_MAX:
-                seen.add(id(part))
-                pending.append((f"{path}{name}.", part))
+                if can_store(part):
+                    yield path + name, holder, name, part
+            elif _package(kind) == package and path.count(".") < _BUDGET.depth:
+                walk.add([(f"{path}{name}.", part)])
 
 
 def _is_record(kind: type) -> bool:

@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Sequence
 
 from ftrain._compat import moved_names
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.frames import global_variables, script_frames, variables_by_scope
 from ftrain.runtime.script.objects import packages_of
 from ftrain.runtime.script.temporaries import temporaries
 from ftrain.runtime.state.user.kept import KEPT
-from ftrain.runtime.state.values.walker import Budget, Change, Reading, Walker
+from ftrain.runtime.state.values.walker import Change, Reading, Walker
 
 _Key = tuple[object, str]  # the scope, and the name
 Attribute = tuple[object, str]

@@ -15,16 +15,18 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.codec import Item, is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.checkpoint.tensors import tensor_view
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import is_outside_site_packages
 from ftrain.runtime.script.objects import attributes
 from ftrain.runtime.state.tensors.sharding import local_part
 from ftrain.runtime.state.values.samples import has_memory
-from ftrain.runtime.state.values.walker import Budget, Holds, Walker, holds_state
+from ftrain.runtime.state.values.walker import Holds, Walker, holds_state
 
 _BATCH = Budget(items=64, nbytes=1 << 12, elements=1024)
 _READABLE = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT | Holds.ARRAYS
 _TENSORS_MAX, _WHOLE_BYTES_MAX = 16, 1 << 17
-_DEPTH_MAX = 12  # objects may refer to each other
+# A full digest has to stop somewhere, because objects may refer to each other.
+_FULL = Budget(depth=12)
 
 
 def batch_digest(batch: Any) -> int:
@@ -113,7 +115,7 @@ def full_digest(value: Any, depth: int = 0) -> str:
         return xxhash.xxh3_64_hexdigest(tensor_view(local), seed)
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         return xxhash.xxh3_64_hexdigest(f"{value.dtype}{value.shape}".encode() + value.tobytes())
-    if depth > _DEPTH_MAX or callable(value):
+    if depth > _FULL.depth or callable(value):
         parts = [type(value).__name__]
     elif isinstance(value, Mapping | Set):
         entries = value.items() if isinstance(value, Mapping) else value

@@ -11,9 +11,9 @@ import xxhash
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.runtime.script.budget import ELEMENTS
 from ftrain.runtime.state.tensors.tensor_parts import is_wrapper, shard_of
 
-ELEMENTS = 16  # checkpoints hold samples of this size, so it and the choice below must stay
 _PLAIN_CLASSES = (torch.Tensor, torch.nn.Parameter)
 
 
@@ -74,6 +74,7 @@ def _elements(tensor: torch.Tensor, limit: int) -> torch.Tensor | None:
         return None
     if not has_memory(tensor):
         return None
+    # Checkpoints hold samples of the default size, so their choice of elements must stay.
     if not tensor.is_contiguous():
         if limit == ELEMENTS:
             return tensor[(0,) * (tensor.dim() - 1)][:limit]

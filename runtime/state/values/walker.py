@@ -32,7 +32,7 @@ from ftrain.runtime.script.budget import (
     ATOMS_PER_UNIT,
     BYTES_PER_UNIT,
     TENSOR_UNITS,
-    Allowance,
+    Budget,
 )
 from ftrain.runtime.script.functions import CODE, Globals, closure_scope, code_name, parts_of_code
 from ftrain.runtime.script.modules import globals_of, is_scripts
@@ -54,7 +54,8 @@ from ftrain.runtime.script.objects import (
     packages_of,
     source_of,
 )
-from ftrain.runtime.state.values.samples import ELEMENTS, Sample, has_memory
+from ftrain.runtime.script.positions import COUNTED, is_waiting
+from ftrain.runtime.state.values.samples import Sample, has_memory
 from ftrain.runtime.state.values.watch import (
     UnwatchableError,
     View,
@@ -67,14 +68,14 @@ _RESTORED = ("TrainerState", "TrainerControl")  # of Trainer and Lightning, by t
 _STEPS_MODULE = "ftrain.runtime.step.shared_steps"
 _NUMBERS = ATOMS - {str, bytes}
 _ATOMS_PER_ITEM = 16  # they are read in C
+_BUDGET = Budget(items=512, nbytes=1 << 18)
 _UNITS = 1 << 20  # for the values of one call, unless the caller has an allowance
-_DEPTH_MAX = 32
+_DEPTH_MAX = 32  # whatever the budget allows, since reading is recursive
 _ADDRESS_MIN = 1 << 40
 _CLASSES_MAX = 1024
 _readers: dict[int, tuple[type, Callable[[Walker, Any, int], None]]] = {}  # by the class's id
 _ARRAY_SAMPLE = 1024  # elements of an array that is over the budget
 _File = io.IOBase.__mro__[1]  # a check against the abstract class would call a metaclass
-COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))  # iterators
 _SCALARS: dict[type, Callable[[Any], Any]] = {
     int: int.__index__,
     float: float.hex,
@@ -113,15 +114,6 @@ class Holds(Flag):
     UNREAD = auto()  # more than the budget allows
     ITERATORS = auto()  # whose position can't be read
     INTEGERS = auto()  # or booleans
-
-
-@dataclass(frozen=True, slots=True)
-class Budget:
-    """How much a :class:`Walker` may read of one value."""
-
-    items: int
-    nbytes: int  # of strings, arrays and CPU tensors that are read whole
-    elements: int = ELEMENTS  # of each tensor's sample
 
 
 @dataclass(slots=True, eq=False)
@@ -173,31 +165,33 @@ class Walker:
 
     Args:
         skipped: the ids of objects that don't count, such as those that a restore writes to.
+        budget: the ``items``, ``nbytes``, ``elements`` and ``depth`` of each value.
         ignored: whether a tensor does not count.
         by_identity: another tensor is a change.  A ``state_dict`` may make new ones at each call.
         follows_code: it also reads the script's closures, globals, and the plain attributes of
             its classes and torch modules.
         kept: attributes and variables that don't count, each with its owner's id or its scope.
-        allowance: for all values together, while ``budget`` is for each.  A value that does not
-            fit is left out as a whole, so the allowance changes no digest.
+        allowance: the ``work`` for all values together, which the walker spends.  A value that
+            does not fit is left out as a whole, so the allowance changes no digest.
     """
 
     def __init__(
         self,
         skipped: Collection[int],
-        budget: Budget = Budget(items=512, nbytes=1 << 18),
+        budget: Budget = _BUDGET,
         *,
         ignored: Callable[[torch.Tensor], bool] = lambda _: False,
         by_identity: bool = True,
         follows_code: bool = False,
         kept: Collection[tuple[object, str]] = (),
-        allowance: Allowance | None = None,
+        allowance: Budget | None = None,
     ) -> None:
         self._skipped, self._budget, self._ignored = skipped, budget, ignored
         self._by_identity, self._follows_code, self._kept = by_identity, follows_code, kept
         self.generators: set[int] = set()  # the ids of those that it has read; see source_of()
+        self._depth_max = min(budget.depth, _DEPTH_MAX)
         self._is_shared = allowance is not None
-        self._allowance = allowance or Allowance(_UNITS)
+        self._allowance = allowance or Budget(work=_UNITS)
         self._tensors: list[torch.Tensor] = []
         self._readings: dict[int, tuple[Any, Reading]] = {}  # since the last sample, by id
 
@@ -209,7 +203,7 @@ class Walker:
         """Read several, each with its own budget.  They share one sample of their tensors."""
         self._tensors, self._readings = [], {}
         if not self._is_shared:
-            self._allowance.units = _UNITS
+            self._allowance.work = _UNITS
         with torch._C.DisableTorchFunction():
             readings = list(map(self.start, list(values)))
         self.take_sample()
@@ -217,13 +211,13 @@ class Walker:
 
     def start(self, value: Any) -> Reading:
         """Read a value, but for its tensors' sample.  Torch functions must be disabled."""
-        self._units_max = self._allowance.for_one_value()
+        self._units_max = self._allowance.work_for_one_value()
         if id(value) not in self._readings:
             self._readings[id(value)] = value, self._read(value)
         reading = self._readings[id(value)][1]
         if reading.units > self._units_max:
             reading = Reading(holds=Holds.UNREAD, units=self._units_max, left_out=True)
-        self._allowance.units -= reading.units
+        self._allowance.work -= reading.units
         return reading
 
     def take_sample(self) -> None:
@@ -289,7 +283,7 @@ class Walker:
         elif id(value) in self._skipped or id(value) in self._seen:
             self._parts.append(...)
             self._reading.has_objects = True
-        elif depth > _DEPTH_MAX:
+        elif depth > self._depth_max:
             self._reading.holds |= Holds.UNREAD
         else:
             _known_reader(kind)(self, value, depth + 1)
@@ -429,7 +423,7 @@ class Walker:
         self._reading.has_objects = True
         if any(kind is one for one in COUNTED):
             self._parts.append(value.__length_hint__())
-        elif not (kind is GeneratorType and (value.gi_running or not value.gi_frame)):
+        elif kind is not GeneratorType or is_waiting(value):
             self._reading.holds |= Holds.ITERATORS
 
     def _module(self, module: Module, depth: int) -> None:

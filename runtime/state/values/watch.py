@@ -7,7 +7,6 @@ refers to a mutable object, so the script's objects are freed as if it did not e
 from __future__ import annotations
 
 import ctypes
-import gc
 import weakref
 from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import dataclass
@@ -19,6 +18,8 @@ from typing import Any, Generic, TypeVar
 import torch
 import xxhash
 
+from ftrain._compat import moved_names
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, classes, items
 
@@ -30,9 +31,10 @@ _T = TypeVar("_T")
 _SCALAR_IDS = set(map(id, (complex, range, CodeType, PosixPath, torch.dtype)))
 _IMMUTABLE_IDS = {*map(id, (type(None), bool, int, float, str, bytes)), *_SCALAR_IDS}
 _TEXT_MAX = 1 << 16  # a longer string is not kept alive
-_ITEMS_MAX = 4096  # of one container
-_WATCH_PARTS_MAX = 1 << 15
-_VALUE_PARTS_MAX = _ITEMS_MAX + 256  # watching more would cost more than reading the value
+# What one watch may cover.
+_BUDGET = Budget(width=4096, items=1 << 15)
+# Watching more parts of one value would cost more than reading the value.
+_VALUE_PARTS_MAX = _BUDGET.width + 256
 _RUN_MIN, _RUN_MAX = 8, 512  # items
 
 
@@ -58,7 +60,7 @@ class Watch:
         code: dict[int, Any] = {}
         while pending:
             holders = pending.pop(view := next(iter(pending)))
-            seen = _viewed(view, map(parts.__getitem__, holders), _WATCH_PARTS_MAX - len(parts))
+            seen = _viewed(view, map(parts.__getitem__, holders), _BUDGET.items - len(parts))
             found = tuple(chain.from_iterable(seen))
             mask = bytearray(id(type(one)) not in _IMMUTABLE_IDS for one in found)
             for index, one in list(compress(enumerate(found), mask)):
@@ -148,7 +150,7 @@ def is_watchable(
 
 def item_views(value: Any) -> tuple[View, ...]:
     """The views of a built-in container's items and keys."""
-    if items(value, 0)[0] > _ITEMS_MAX:
+    if items(value, 0)[0] > _BUDGET.width:
         raise UnwatchableError
     if issubclass(kind := type(value), dict):
         return DICT_VIEWS
@@ -156,7 +158,7 @@ def item_views(value: Any) -> tuple[View, ...]:
 
 
 def _view_items(value: Any) -> Collection[Any]:
-    return items(value, _ITEMS_MAX + 1)[1]
+    return items(value, _BUDGET.width + 1)[1]
 
 
 def view_attributes(value: Any) -> Collection[Any]:
@@ -174,17 +176,6 @@ def view_class(kind: type) -> Collection[Any]:
     """View a class's bases, and what it defines itself."""
     members = class_members(kind)
     return (*classes(kind), *members, *members.values())
-
-
-def view_function(function: FunctionType) -> Collection[Any]:
-    """View a function's parts.  Each kind follows its holder, so that none passes for another."""
-    variables, defaults = function.__globals__, function.__defaults__
-    parts = [function.__code__, variables, variables.get("__name__"), *(defaults or ())]
-    for held in (function.__dict__, function.__kwdefaults__):
-        parts += (held, *held, *held.values()) if held else (None,)
-    for cell in function.__closure__ or ():
-        parts += (cell, *gc.get_referents(cell))
-    return parts
 
 
 # ---- results
@@ -253,3 +244,6 @@ class Runs(Generic[_T]):
 
 def _shorter(keys: list[Any]) -> dict[Hashable, int]:
     return dict.fromkeys(keys, max(len(keys) // 4, _RUN_MIN) if len(keys) > _RUN_MIN else 0)
+
+
+__getattr__ = moved_names(__name__)

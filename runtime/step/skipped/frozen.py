@@ -22,13 +22,13 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import FtrainError, SkipError
 from ftrain.runtime.base.patching.catalog import SESSION
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.script.put_back import remember
 from ftrain.runtime.state.models.nested import references_in
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.tensor_parts import parts_of
 from ftrain.runtime.state.tensors.write_guard import WriteGuard
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.kept_objects import has_state
-from ftrain.runtime.state.user.user_state import remember
 from ftrain.runtime.state.values.digests import start_digest
 
 _TRAINING_TYPES = (

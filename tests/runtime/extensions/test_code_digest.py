@@ -295,7 +295,7 @@ def test_one_edited_element_of_the_data_is_seen(form, monkeypatch):
 
 
 def test_arrays_beyond_the_total_are_sampled(monkeypatch):
-    monkeypatch.setattr(description, "_HASHED_BYTES_MAX", 200_000)
+    monkeypatch.setattr(description._BUDGET, "nbytes", 200_000)
     data = {"first": torch.arange(20_000), "second": torch.arange(20_000)}
     texts = described(data)
     sampled = described(data, released=True)

@@ -8,9 +8,8 @@ from test_inventory_reuse import start
 from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run
 
 from ftrain.runtime.extensions.checks.restart import resume
-from ftrain.runtime.extensions.checks.unsaved import values
-from ftrain.runtime.script import objects
-from ftrain.runtime.script.budget import Allowance
+from ftrain.runtime.script import look, objects
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.values import walker
 from ftrain.runtime.state.values.walker import Change, Walker
 
@@ -96,7 +95,7 @@ def test_the_bytes_are_bounded(start, monkeypatch, value):
 
 @pytest.mark.parametrize("units", [50, 150, 300])
 def test_what_is_left_out_does_not_depend_on_earlier_inventories(start, monkeypatch, units):
-    monkeypatch.setattr(values, "_UNITS", units)
+    monkeypatch.setattr(look, "_UNITS", units)
     program, complete = start(40), []
     for size in (0, 0, 50, 50, 200, 200, 3, 3, 0):
         program.script["near"] = [[n] for n in range(size)]
@@ -109,7 +108,7 @@ def test_a_value_is_read_as_without_an_allowance_or_is_unknown():
     value, kinds = {"a": [[n, "text"] for n in range(20)], "b": set(range(99))}, set()
     whole = Walker(()).of(value)
     for units in range(0, 300, 7):
-        reading = Walker((), allowance=Allowance(units)).of(value)
+        reading = Walker((), allowance=Budget(work=units)).of(value)
         kinds.add(change := whole.compare(reading))
         assert reading.left_out == (change is Change.UNKNOWN)
     assert kinds == {Change.SAME, Change.UNKNOWN}

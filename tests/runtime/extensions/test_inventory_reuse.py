@@ -233,6 +233,7 @@ def test_each_change_after_the_first_inventory_is_seen(start):
 def test_the_entries_do_not_depend_on_earlier_inventories(start, monkeypatch, values_max):
     for module in (reach, inventory):
         monkeypatch.setattr(module, "VALUES_MAX", values_max)
+    monkeypatch.setattr(reach._BUDGET, "visits", 4 * values_max)
     program, draw = start(15), random.Random(values_max)
     for statement in CHANGES:
         program.change(statement)

@@ -13,8 +13,8 @@ from torch.optim import lr_scheduler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.script.put_back import remember
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.state.user.user_state import remember
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 

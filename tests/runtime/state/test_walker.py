@@ -18,12 +18,13 @@ import torch
 from ftrain.checkpoint.capture.checksums import checksum
 from ftrain.runtime.extensions.checks.unsaved.changes import ChangeWatch
 from ftrain.runtime.extensions.numerics.audit import _OwnValues
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.data import replay
 from ftrain.runtime.state.data.parts import DataParts
 from ftrain.runtime.state.user.loop_variables import LoopVariables
 from ftrain.runtime.state.values.digests import batch_digest, full_digest, replay_digests
 from ftrain.runtime.state.values.samples import Sample
-from ftrain.runtime.state.values.walker import Budget, Change, Walker
+from ftrain.runtime.state.values.walker import Change, Walker
 
 
 @dataclass

@@ -11,7 +11,6 @@ The script's values:
 - ``resume.py``: gives each snapshot an inventory, and checks a resumed rank against it.
 - ``inventory.py``: digests the script's values, nearest first and within a counted allowance.
 - ``generators.py``: finds the random number generators that libraries hold.
-- ``positions.py``: reads how far a generator has come, without advancing it.
 - ``lost_values.py``: decides which differences from the inventory count.
 - ``reads.py``: observes whether the first update reads a lost attribute.
 

@@ -19,19 +19,25 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.device import default_gpu_generators
+from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.functions import closure_of
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import (
     GENERATORS,
     attributes,
     class_name,
     is_loader,
-    items,
+    length,
     module_of,
     source_of,
 )
+from ftrain.runtime.script.walk import Walk
 
-_OBJECTS_MAX, _OBJECTS_PER_ROOT_MAX, _DEPTH_MAX = 50_000, 2000, 10
-_CONTAINER_MAX = 256  # items; a larger container holds data
+# The budget for each root.  A wider container holds data.
+_BUDGET = Budget(depth=9, width=256)
+# The search finishes the root, or the level below a root, at which it exceeds these.
+_OBJECTS_MAX = 50_000
+_OBJECTS_PER_ROOT_MAX = 2000
 _HOLDER_ITEMS_MAX = 1 << 14  # of an object that is also a container, such as an OrderedDict
 _GENERATORS_MAX = 256
 _TRACKER_NAME = re.compile(r"(RNG|Rng)\w*(State|Tracker)")  # holds generators' states
@@ -88,28 +94,25 @@ class _Search:
                         yield f"{name}.{key}", value
 
     def follow(self, name: str, root: Any) -> None:
-        level, limit = [root], len(self.seen) + _OBJECTS_PER_ROOT_MAX
-        for _ in range(_DEPTH_MAX):
-            holders: list[Any] = []
-            for one in level:
-                if (kind := self._kind(type(one))) is _Kind.OTHER or id(one) in self.seen:
-                    continue
-                self.seen.add(id(one))
-                if kind is _Kind.GENERATOR:
-                    if (source := source_of(one)) is one or id(source) not in self.seen:
-                        self.seen.add(id(source))
-                        self.found[id(source)] = name, source
-                elif kind is _Kind.FUNCTION:
-                    holders += one.__closure__ or ()
-                elif kind is _Kind.LOADER:  # its own generator only seeds its workers
-                    holders.append([v for k, v in attributes(one).items() if "generator" not in k])
-                elif kind is _Kind.HOLDER:
-                    holders += [one] if items(one, 0)[0] <= _HOLDER_ITEMS_MAX else []
-                elif len(one) <= _CONTAINER_MAX:
-                    holders.append(one)
-            if not holders or len(self.seen) > limit:
-                return
-            level = gc.get_referents(*holders)
+        """Add the generators that ``root`` leads to, under its ``name``."""
+        if not self._is_followed(root):
+            return
+        limit = len(self.seen) + _OBJECTS_PER_ROOT_MAX
+        walk = Walk([root], _BUDGET, seen=self.seen)
+        for value in walk:
+            kind = self._kind(type(value))
+            if kind is _Kind.GENERATOR:
+                source = source_of(value)
+                if source is value or id(source) not in self.seen:
+                    self.seen.add(id(source))
+                    self.found[id(source)] = name, source
+            else:
+                walk.add(filter(self._is_followed, _referents(value, kind)))
+            if len(self.seen) > limit:
+                walk.go_no_deeper()
+
+    def _is_followed(self, value: Any) -> bool:
+        return id(value) not in self.seen and self._kind(type(value)) is not _Kind.OTHER
 
     def _kind(self, kind: type) -> _Kind:
         if id(kind) not in self._kinds:
@@ -117,6 +120,18 @@ class _Search:
             if self._kinds[id(kind)][1] is _Kind.OTHER:
                 self._ignored.add(id(kind))
         return self._kinds[id(kind)][1]
+
+
+def _referents(value: Any, kind: _Kind) -> Iterator[Any]:
+    """Yields what an object refers to.  The garbage collector also sees into objects made in C."""
+    if kind is _Kind.FUNCTION:
+        yield from closure_of(value).values()
+    elif kind is _Kind.LOADER:
+        # A loader's own generator only seeds its workers.
+        parts = [part for name, part in attributes(value).items() if "generator" not in name]
+        yield from gc.get_referents(parts)
+    elif length(value) <= (_HOLDER_ITEMS_MAX if kind is _Kind.HOLDER else _BUDGET.width):
+        yield from gc.get_referents(value)
 
 
 def _kind_of(kind: type) -> _Kind:

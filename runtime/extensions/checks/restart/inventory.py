@@ -6,7 +6,6 @@ an inventory of its own, and has the names of what differs.
 
 from __future__ import annotations
 
-import linecache
 import struct
 import sys
 import weakref
@@ -26,7 +25,7 @@ from ftrain.runtime.extensions.checks.restart.generators import find_generators,
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach, Visits
 from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
-from ftrain.runtime.script.budget import ATOMS_PER_UNIT
+from ftrain.runtime.script.budget import ATOMS_PER_UNIT, Budget
 from ftrain.runtime.script.look import Key, Look, is_metric, own_classes
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import (
@@ -34,17 +33,19 @@ from ftrain.runtime.script.objects import (
     PARTS_MAX,
     class_name,
     is_atom,
-    items,
+    keyed_items,
+    length,
     subscript,
 )
 from ftrain.runtime.script.positions import position_of
+from ftrain.runtime.script.source import text_of
 from ftrain.runtime.state.loading.resume_notes import BUFFER
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.fp8 import is_fp8_layer
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.kept_objects import can_keep
-from ftrain.runtime.state.values.walker import Budget, Holds, Reading, Walker
+from ftrain.runtime.state.values.walker import Holds, Reading, Walker
 from ftrain.runtime.state.values.watch import (
     Run,
     Runs,
@@ -59,7 +60,7 @@ VERSION = 2  # of the labels and digests; an inventory of a later version is not
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
 _DATA_BUDGET = Budget(items=32, nbytes=1 << 16, elements=64)  # most of it is samples
 _BUFFER_BUDGET = Budget(items=1, nbytes=1 << 12, elements=64)  # each layer may have a large mask
-_SPLIT_KEYS_MAX, _SPLIT_DEPTH_MAX = 64, 4  # such a dict has an entry for each key
+_SPLIT_BUDGET = Budget(depth=4, width=64)  # such a dict has an entry for each key
 _ENTRY = struct.Struct("<QII")  # digests of the label, the value, and its first value
 _LABEL = struct.Struct("<Q")
 _ABSENT = 0
@@ -210,7 +211,7 @@ class _Entries:
             if found := earlier.find(self._keys, self._values, start, self._holds):
                 self.unchanged[len(self.entries)] += (rows := found[0].result.rows)
                 self._room -= len(rows) // _ENTRY.size
-                allowance.units -= found[0].result.units
+                allowance.work -= found[0].result.units
                 start += len(found[0].keys)
             else:
                 start = self._add_from(start)
@@ -227,7 +228,7 @@ class _Entries:
     def _holds(self, run: Run[_Digests]) -> bool:
         then = run.result
         fits = len(then.rows) <= self._room * _ENTRY.size
-        fits = fits and then.units_max <= self._allowance.for_one_value(after=then.units)
+        fits = fits and then.units_max <= self._allowance.work_for_one_value(after=then.units)
         return fits and then.context == self._context(then.homes, run.watch)
 
     def _context(self, homes: set[Any], watch: Watch) -> list[object]:
@@ -258,7 +259,7 @@ class _Entries:
 
     def _add(self, entries: Iterable[Entry]) -> int:
         """Read the entries of one value, as far as they fit; returns the units that it took."""
-        units, units_max = 0, self._allowance.for_one_value()
+        units, units_max = 0, self._allowance.work_for_one_value()
         for count, entry in enumerate(entries):
             self._room -= 1
             if self._room < 0 or count == PARTS_MAX or units > units_max:
@@ -277,7 +278,7 @@ class _Entries:
     def _fits(self, at: int) -> bool:
         value = self._values[at]
         is_data = _is_data(self._look, self._keys[at], value)
-        parts = self._allowance.for_one_value() * ATOMS_PER_UNIT
+        parts = self._allowance.work_for_one_value() * ATOMS_PER_UNIT
         return not is_data and is_watchable(value, self._views_of, _BUDGET.items, parts)
 
     def _views_of(self, value: Any) -> tuple[View, ...]:
@@ -396,7 +397,7 @@ class Inventory:
             if is_scripts(name):
                 path = str(variables.get("__file__"))
                 title = "the script" if name == "__main__" else f"the module {name}"
-                program[title] = "".join(linecache.getlines(path, dict(variables)))
+                program[title] = text_of(path, variables)
         self._constants = [(Entry(k, Role.PROGRAM, None), walker.of(v)) for k, v in program.items()]
 
     def _find_generators(self, look: Look, run: RunState, known: set[int]) -> None:
@@ -451,12 +452,13 @@ def _is_data(look: Look, key: Key, value: Any) -> bool:
 def _split(entry: Entry, depth: int) -> Iterator[Entry]:
     """Split a small dict into an entry per item, to tell a timer from a counter beside it."""
     value = entry.value
-    if issubclass(type(value), dict) and depth < _SPLIT_DEPTH_MAX:
-        count, inside = items(value, _SPLIT_KEYS_MAX)
-        keys = list(dict.keys(value)) if count <= _SPLIT_KEYS_MAX else []
+    is_dict = issubclass(type(value), dict)
+    if is_dict and depth < _SPLIT_BUDGET.depth and length(value) <= _SPLIT_BUDGET.width:
+        pairs = keyed_items(value, _SPLIT_BUDGET.width)
+        keys = [key for key, _ in pairs]
         if keys and all(type(key) is str for key in keys):
             yield Entry(entry.label, entry.role, sorted(keys), entry.key, entry.item)
-            for position, (key, part) in enumerate(zip(keys, inside, strict=False)):
+            for position, (key, part) in enumerate(pairs):
                 step = subscript(key, position)
                 inner = Entry(entry.label + step, entry.role, part, entry.key, entry.item + step)
                 yield from _split(inner, depth + 1)

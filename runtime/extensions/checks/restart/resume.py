@@ -34,12 +34,13 @@ from ftrain.runtime.extensions.checks.restart.lost_values import Suspect, Suspec
 from ftrain.runtime.extensions.checks.restart.reads import ReadWatch
 from ftrain.runtime.extensions.checks.restart.results import ValuesResult
 from ftrain.runtime.extensions.checks.restart.wording import CHARACTERS_MAX, STOP_CHARACTERS_MAX
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import has_met_installed_module
 from ftrain.runtime.state.loading.resume_notes import BUFFER, NOTES, Note, Severity
 from ftrain.runtime.state.optimizers.optimizer_state import first_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.schedules.hyperparameters import groups_of
-from ftrain.runtime.state.values.walker import Budget, Reading, Walker
+from ftrain.runtime.state.values.walker import Reading, Walker
 from ftrain.runtime.step.observers.base import StepObserver
 from ftrain.runtime.step.observers.views import StepView
 from ftrain.runtime.step.restore.restorer import collector_paused

@@ -8,8 +8,9 @@ from typing import Any
 import torch
 
 from ftrain._compat import moved_names
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.values.samples import sample_digest
-from ftrain.runtime.state.values.walker import Budget, Change, Holds, Reading, Walker
+from ftrain.runtime.state.values.walker import Change, Holds, Reading, Walker
 
 _QUICK, _THOROUGH = Budget(items=512, nbytes=1 << 19), Budget(items=1 << 15, nbytes=1 << 25)
 

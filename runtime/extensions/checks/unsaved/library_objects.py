@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.liveness import Liveness
 from ftrain.runtime.script.flow.program import Program
 from ftrain.runtime.script.look import HeldObject, Key, Look
@@ -33,6 +34,7 @@ from ftrain.runtime.script.objects import (
     is_atom,
     is_loader,
     items,
+    keyed_items,
     module_of,
     subscript,
 )
@@ -50,8 +52,8 @@ _SET_BY_SAVING = {  # save_pretrained() writes them to a config
     "transformers": {"dtype", "architectures", "auto_map", "transformers_version"},
     "peft": {"base_model_name_or_path", "auto_mapping"},
 }
-_CONTAINER_MAX = 64  # items; a larger container is read as one value
-_DEPTH_MAX = 4
+# A wider container is read as one value.
+_BUDGET = Budget(depth=4, width=64)
 _PARTS_PER_VALUE = 4  # of the limit: containers and the script's objects add no values
 _CLASSES_MAX = 1024
 
@@ -73,7 +75,7 @@ class LibraryObjects:
     def add_to(self, look: Look) -> bool:
         """Add the objects' attributes to ``look``; returns whether all fit within the limit."""
         seen: set[int] = set()
-        self._parts_left = _PARTS_PER_VALUE * self._limit
+        self._left = Budget(items=_PARTS_PER_VALUE * self._limit)
         for reference, label, name in self._places:
             if (layer := reference()) is None or id(value := vars(layer).get(name)) in seen:
                 continue
@@ -84,7 +86,7 @@ class LibraryObjects:
         return self._has_room(look)
 
     def _has_room(self, look: Look) -> bool:
-        return len(look.held) <= self._limit and self._parts_left >= 0
+        return len(look.held) <= self._limit and self._left.items >= 0
 
     def _add(self, look: Look, label: str, one: HeldObject, seen: set[int], depth: int) -> None:
         key, kind = id(one.value), type(one.value)
@@ -98,11 +100,11 @@ class LibraryObjects:
         has_entries = is_object and not (key in look.owners and is_scripts(module_of(kind)))
         look.held_objects[label] = one
         parts = list(_attributes(look, one) if is_object else _items(one.value))
-        self._parts_left -= len(parts)
+        self._left.items -= len(parts)
         for step, name, part in parts:
             if (key, name) in KEPT.names or (key, name) in look.covered:
                 continue
-            if not is_atom(part) and depth < _DEPTH_MAX and self._leads_to_holder(part):
+            if not is_atom(part) and depth < _BUDGET.depth and self._leads_to_holder(part):
                 inner = HeldObject(part, one.layer, one.attribute, one.path + step)
                 self._add(look, label + step, inner, seen, depth + 1)
                 if self._is_holder(part):  # its attributes have entries of their own
@@ -113,9 +115,9 @@ class LibraryObjects:
     def _leads_to_holder(self, value: Any) -> bool:
         if is_atom(value) or self._is_holder(value):
             return not is_atom(value)
-        count, inside = items(value, _CONTAINER_MAX)
+        count, inside = items(value, _BUDGET.width)
         one_of_each_class = dict(zip(map(id, map(type, inside)), inside, strict=True)).values()
-        return count <= _CONTAINER_MAX and any(map(self._is_holder, one_of_each_class))
+        return count <= _BUDGET.width and any(map(self._is_holder, one_of_each_class))
 
     def _is_holder(self, value: Any) -> bool:
         if id(kind := type(value)) not in self._kinds:
@@ -146,9 +148,7 @@ def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
 
 def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
     """A container's items, as (access expression, "", part)."""
-    count, inside = items(value, _CONTAINER_MAX)
-    keys: Any = list(dict.keys(value)) if issubclass(type(value), dict) else range(count)
-    pairs = () if issubclass(type(value), set | frozenset) else zip(keys, inside, strict=False)
+    pairs = keyed_items(value, _BUDGET.width)
     return ((subscript(k, at), "", part) for at, (k, part) in enumerate(pairs) if is_atom(k))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import linecache
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
@@ -18,6 +17,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftrain.runtime.extensions.checks.unsaved.changes import Tensors
 from ftrain.runtime.extensions.checks.unsaved.storable import is_record
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.look import own_classes
 from ftrain.runtime.script.modules import is_outside_site_packages
 from ftrain.runtime.script.objects import (
@@ -28,13 +28,13 @@ from ftrain.runtime.script.objects import (
     defines,
     module_of,
 )
+from ftrain.runtime.script.source import text_of
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor, reshard
 from ftrain.runtime.state.user.kept import KEPT
 
-_DEPTH_MAX = 3
-_ATTRIBUTES_MAX = 512  # of one object
+_BUDGET = Budget(depth=3, width=512)
 _OBJECTS_MAX = 64  # in a list or dict
 _ASSIGNMENT = re.compile(r"\bself\.(\w+)(?=(?:, self\.\w+)*(?::[^=\n]+)? [-+|]?= )")
 
@@ -110,7 +110,7 @@ class Search:
                 continue
             yield Place(inner, path, holder, key, value, kind)
             opens = kind is Kind.HOLDER or (kind is Kind.TENSORS and _has_attributes(value))
-            if opens and depth < _DEPTH_MAX:
+            if opens and depth < _BUDGET.depth:
                 yield from self._inside(inner, value, seen, depth + 1, early)
 
     def _entries(self, holder: Any) -> Iterable[tuple[Any, Any]]:
@@ -122,7 +122,7 @@ class Search:
         left_out = self._left_out if holder is self._owner else ()
         return [
             (name, value)
-            for name, value in islice(attributes(holder, _ATTRIBUTES_MAX).items(), _ATTRIBUTES_MAX)
+            for name, value in islice(attributes(holder, _BUDGET.width).items(), _BUDGET.width)
             if not (name in skipped or name in left_out or (id(holder), name) in KEPT.names)
             if not (callable(value) and defines(type(holder), name))  # a patched method
         ]
@@ -233,6 +233,6 @@ def _assigned_by_bases(kind: Any) -> frozenset[str]:
     for name in {module_of(one) for one in classes(kind) if one not in own}:
         module = sys.modules.get(name)
         if name.partition(".")[0] not in sys.stdlib_module_names and module is not None:
-            lines = linecache.getlines(getattr(module, "__file__", None) or "", vars(module))
-            names.update(_ASSIGNMENT.findall("".join(lines)))
+            source = text_of(getattr(module, "__file__", None) or "", vars(module))
+            names.update(_ASSIGNMENT.findall(source))
     return frozenset(names)

@@ -20,7 +20,16 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.script.functions import CODE, Globals, closure_scope, code_name, parts_of_code
+from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.functions import (
+    CODE,
+    Globals,
+    closure_scope,
+    code_name,
+    globals_of_function,
+    parts_of_code,
+    view_function,
+)
 from ftrain.runtime.script.look import Key, Look, Owner, own_classes
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
@@ -32,7 +41,8 @@ from ftrain.runtime.script.objects import (
     classes,
     defines,
     is_atom,
-    items,
+    keyed_items,
+    length,
     module_of,
     packages_of,
     subscript,
@@ -49,15 +59,14 @@ from ftrain.runtime.state.values.watch import (
     item_views,
     view_attributes,
     view_class,
-    view_function,
     view_module,
 )
 
 VALUES_MAX = 8192
-_PARTS_SEEN_MAX = 1 << 17  # items and attributes that a search looks at
-_PARTS_PER_VISIT = 4  # what a visit itself costs
-_CONTAINER_MAX = 64  # items; a larger container is read as one value
-_DEPTH_MAX = 8
+# A wider container is read as one value.
+_BUDGET = Budget(depth=8, width=64, visits=4 * VALUES_MAX, items=1 << 17)
+# A visit itself costs as much as looking at this many items.
+_ITEMS_PER_VISIT = 4
 _HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 _HANDLES = {id(one) for one in (io.IOBase, logging.Handler, threading.Thread, BaseException)}
 _WHOLE = {id(one) for one in (*GENERATORS, torch.Tensor, Enum, int, float, str)}
@@ -98,6 +107,8 @@ class Visits:
 class Reach:
     """Adds values and owners to ``look``.
 
+    It keeps its own queue instead of a ``Walk``, because it records and replays spans of the queue.
+
     Args:
         earlier: visits of earlier searches, which it repeats only if their objects have changed.
             What it takes from there is missing from :attr:`modules`, and from the look's
@@ -105,19 +116,28 @@ class Reach:
     """
 
     def __init__(self, look: Look, earlier: Runs[Visits] | None = None) -> None:
-        self.modules: dict[str, Mapping[str, Any]] = {}  # the globals of those that it has added
-        self.complete = True
-        self._look, self._ways = look, dict[int, tuple[type, _Way]]()
+        self._look = look
         self._runs = earlier or Runs(once=True)
-        # Ids of objects, names of modules, and the functions on the stack, each in a tuple.
+        self._ways: dict[int, tuple[type, _Way]] = {}
+
+        # The results: the globals of the modules that it has added, and whether all has fit.
+        self.modules: dict[str, Mapping[str, Any]] = {}
+        self.complete = True
+
+        # What is not to be visited (again): ids of objects, names of modules, and the scopes of the
+        # functions on the stack, each in a tuple.
         self._seen: set[object] = {*look.owners, *KEPT.held()}
-        self._objects = len(self._seen)
-        self._parts = 0  # that the visits have looked at
+        self._left = _BUDGET.copy()
+        self._left.visits -= len(self._seen)
         self._seen |= {*look.saved, *((loop.scope,) for loop in look.loops)}
         self._seen |= {loop.scope.partition(":")[0] for loop in look.loops}
-        self._asked: dict[object, bool] = {}  # since the last run began, with the first answer
-        self._places: list[_Place] = []
+
+        # What was looked up in that set since the last run began, with the first answer.
+        self._asked: dict[object, bool] = {}
+
+        # All objects that were or will be visited, and where each was found.
         self._queue: list[Any] = []
+        self._places: list[_Place] = []
 
     def search(self, registered: Mapping[str, Any]) -> None:
         """Breadth first, so that a limit leaves out what is farthest from the loop."""
@@ -151,8 +171,7 @@ class Reach:
 
     def _has_room(self, values: int = 0, objects: int = 0, parts: int = 0) -> bool:
         fits = len(self._look.values) + values <= VALUES_MAX
-        fits = fits and self._parts + parts <= _PARTS_SEEN_MAX
-        return fits and self._objects + objects <= 4 * VALUES_MAX
+        return fits and parts <= self._left.items and objects <= self._left.visits
 
     # ---- visits of earlier searches
 
@@ -164,8 +183,8 @@ class Reach:
     def _replay(self, run: Run[Visits], parts: list[Any]) -> int:
         then, look = run.result, self._look
         self._seen |= then.added
-        self._objects += then.objects
-        self._parts += then.parts
+        self._left.visits -= then.objects
+        self._left.items -= then.parts
         self._places += then.places
         self._queue += map(parts.__getitem__, then.queued)
         look.values.update(zip(then.keys, map(parts.__getitem__, then.values), strict=True))
@@ -179,7 +198,7 @@ class Reach:
         stop = self._runs.extent(places, start, lambda at: self._way(queue[at]) is not _Way.LAYERS)
         watch = self._watch(queue[start:stop]) if stop > start else None
         queued, values, owners, self._asked = len(queue), len(look.values), len(look.owners), {}
-        parts_before, left_out = self._parts, len(look.left_out)
+        items_before, left_out = self._left.items, len(look.left_out)
         for at in range(start, stop := max(stop, start + 1)):
             if not self._has_room():
                 self.complete = False
@@ -198,7 +217,7 @@ class Reach:
                 known=known,
                 added=(self._asked.keys() & self._seen) - known,
                 objects=len(queue) - queued,
-                parts=self._parts - parts_before,
+                parts=items_before - self._left.items,
                 places=places[queued:],
                 queued=[where[id(one)] for one in queue[queued:]],
                 keys=keys,
@@ -215,8 +234,7 @@ class Reach:
         for value in objects:
             way, own, variables = self._way(value), views[id(value)], None
             if way is _Way.ITEMS:
-                few = items(value, 0)[0] <= _CONTAINER_MAX
-                own.update(item_views(value) if few else [_view_many])
+                own.update([_view_many] if _is_too_wide(value) else item_views(value))
             elif way is _Way.GLOBALS:
                 own.add(view_module)
                 variables = globals_of(value)
@@ -224,7 +242,7 @@ class Reach:
                 own.add(view_attributes)
             elif type(value) is FunctionType:
                 own.add(view_function)
-                variables = value.__globals__
+                variables = globals_of_function(value)
             elif issubclass(type(value), type):
                 for base in classes(value):
                     views[id(base)].update([view_class] * is_scripts(module_of(base)))
@@ -259,10 +277,10 @@ class Reach:
         parent: tuple[int, str] | None = None,
         label: str = "",
     ) -> None:
-        followed = depth < _DEPTH_MAX and self._way(value) is not _Way.NOWHERE
+        followed = depth < _BUDGET.depth and self._way(value) is not _Way.NOWHERE
         if followed and not self._has_seen(id(value)):
             self._seen.add(id(value))
-            self._objects += 1
+            self._left.visits -= 1
             self._places.append((id(value), depth, variable, path, parent, label))
             self._queue.append(value)
 
@@ -288,13 +306,11 @@ class Reach:
 
     def _visit(self, owner: Owner, depth: int) -> None:
         value, way = owner.value, self._way(owner.value)
-        self._parts += _PARTS_PER_VISIT
+        self._left.items -= _ITEMS_PER_VISIT
         if way is _Way.ITEMS:
-            count, inside = items(value, _CONTAINER_MAX)
-            keys: Any = dict.keys(value) if issubclass(type(value), dict) else range(count)
-            inside = inside if count <= _CONTAINER_MAX else []
-            self._parts += len(inside)
-            for position, (key, part) in enumerate(zip(keys, inside, strict=False)):
+            inside = [] if _is_too_wide(value) else keyed_items(value, _BUDGET.width)
+            self._left.items -= len(inside)
+            for position, (key, part) in enumerate(inside):
                 if self._way(part) is not _Way.NOWHERE and is_atom(key):
                     self._add_part(owner, subscript(key, position), part, depth + 1)
         elif way is _Way.THROUGH:
@@ -310,14 +326,14 @@ class Reach:
         if way is _Way.ATTRIBUTES or (way is _Way.LAYERS and _is_scripts_class(type(value))):
             self._add_class(type(value))
             added = self._look.add_owner(owner)
-            self._parts += len(added)
+            self._left.items -= len(added)
             for name, part in added:
                 self._add_part(owner, f".{name}", part, depth + 1)
 
     def _first(self, parts: Mapping[str, Any], label: str) -> Collection[tuple[str, Any]]:
         """The parts that one visit may look at."""
         first = self._look.first_parts(parts, label)
-        self._parts += len(first)
+        self._left.items -= len(first)
         return first.items()
 
     def _through(self, owner: Owner, depth: int) -> None:
@@ -368,8 +384,12 @@ def _since(grown: dict[Any, Any], length: int) -> list[Any]:
     return list(islice(reversed(grown), len(grown) - length))[::-1]
 
 
+def _is_too_wide(container: Any) -> bool:
+    return length(container) > _BUDGET.width
+
+
 def _view_many(container: Any) -> Collection[Any]:
-    return (items(container, 0)[0] > _CONTAINER_MAX,)
+    return (_is_too_wide(container),)
 
 
 def _view_bound(value: Any) -> Collection[Any]:

@@ -16,22 +16,22 @@ import torch
 
 from ftrain.checkpoint.formats.codec import encode_tree, is_plain
 from ftrain.checkpoint.formats.value_types import (
-    FACTORIES,
     attributes_of,
     class_kind,
     defined_class,
     set_attributes,
 )
 from ftrain.comms.errors import StateError
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.objects import ATOMS
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor
-from ftrain.runtime.state.user.user_state import ValueCheck
+from ftrain.runtime.state.user.user_state import ValueCheck, has_built_in_factory
 
-_ITEMS_MAX = 20_000  # each takes a microsecond or two of every step
+# Each item takes a microsecond or two of every step.
+_BUDGET = Budget(depth=16, items=20_000)
 _NUMBERS_PER_ITEM = 16
 _ITEMS_PER_TENSOR = 15
-_DEPTH_MAX = 16
 _BATCH = "ftrain.batch"  # the key of a dict that stands for a tokenizer's or processor's output
 _OBJECT = "ftrain.attributes"  # and of one that stands for a plain object
 
@@ -70,7 +70,7 @@ class Storable:
         if kind in ATOMS:
             self.other_bytes += len(value) if kind in (str, bytes) else 0
             return value
-        if depth > _DEPTH_MAX:
+        if depth > _BUDGET.depth:
             raise UnstorableError("is nested too deeply, or contains itself")
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
@@ -110,7 +110,8 @@ class Storable:
         return value
 
     def _all(self, values: Collection[Any], depth: int) -> list[Any]:
-        if len(values) <= _ITEMS_MAX * _NUMBERS_PER_ITEM and set(map(type, values)) <= {int, float}:
+        fits = len(values) <= _BUDGET.items * _NUMBERS_PER_ITEM
+        if fits and set(map(type, values)) <= {int, float}:
             self._count(len(values) // _NUMBERS_PER_ITEM)
             return list(values)
         return [self._convert(one, depth) for one in values]
@@ -119,7 +120,7 @@ class Storable:
         pairs = zip(self._all(value, depth), self._all(value.values(), depth), strict=True)
         if not isinstance(value, defaultdict):
             return type(value)(dict(pairs))
-        if value.default_factory in FACTORIES.values():
+        if has_built_in_factory(value):
             return defaultdict(value.default_factory, pairs)
         if not self._has_factories:
             raise UnstorableError("holds a defaultdict whose factory a restart would not have")
@@ -141,7 +142,7 @@ class Storable:
 
     def _count(self, items: int) -> None:
         self._items += items
-        if self._items > _ITEMS_MAX:
+        if self._items > _BUDGET.items:
             raise UnstorableError("has too many items to copy in every step")
 
 
@@ -154,7 +155,7 @@ def _unshared_objects(value: Any, is_own: Callable[[type], bool]) -> set[int]:
         if type(holder) not in (dict, OrderedDict, defaultdict, list, deque):
             continue
         parts = holder.values() if isinstance(holder, dict) else holder
-        if len(pending) + len(parts) > _ITEMS_MAX or set(map(type, parts)) <= ATOMS:
+        if len(pending) + len(parts) > _BUDGET.items or set(map(type, parts)) <= ATOMS:
             continue
         for count, part in zip(_references(parts), parts, strict=True):
             kind = type(part)

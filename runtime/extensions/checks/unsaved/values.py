@@ -5,13 +5,14 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Container, Iterable, Iterator
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any
 
 import torch
 from torch.nn import Module
 
 from ftrain._compat import moved_names
+from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.frames import (
     function_name,
     global_variables,
@@ -31,6 +32,7 @@ from ftrain.runtime.script.objects import (
     items,
     module_of,
 )
+from ftrain.runtime.script.walk import Walk
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.user.kept import KEPT
@@ -38,7 +40,11 @@ from ftrain.runtime.state.user.kept import KEPT
 INSTANCES_MAX = 256  # of one class, in an inventory
 _VALUES_MAX = 16384  # of a look, after which it takes no further object's attributes
 _ITEMS_MAX = 256  # of one container of registered objects
-_DATA_ITEMS_MAX = 32  # of one container in the data
+
+# What counts as a part of the loader or of session.state.  Containers there mostly hold samples,
+# so fewer items are taken from them than attributes from an object.
+_INSIDE_BUDGET = Budget(depth=4, width=256, level_width=512)
+_INSIDE_ITEMS_MAX = 32
 
 
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
@@ -164,20 +170,23 @@ def _saved(run: RunState, layers: list[Module]) -> set[int]:
 
 
 def _inside(root: object) -> set[int]:
-    """The ids of an object and of its first parts, four levels deep."""
-    found, level = set[int]() if root is None else {id(root)}, [root]
-    for _ in range(4):
-        inside = ([*items(one, _DATA_ITEMS_MAX)[1], *_parts(one)] for one in level)
-        objects = (value for values in inside for value in values if not is_atom(value))
-        level = [value for value in islice(objects, 2 * _ITEMS_MAX) if id(value) not in found]
-        found.update(map(id, level))
-    return found
+    """Returns the ids of an object and of its first parts, a few levels deep."""
+    depths: dict[int, int] = {}
+    walk = Walk([] if root is None else [root], _INSIDE_BUDGET, identify=None)
+    for value in walk:
+        # An object that occurs twice on its first level is opened twice.  That decides which
+        # objects fit on the next level, and stored inventories depend on it.
+        if depths.setdefault(id(value), walk.depth) == walk.depth:
+            walk.add(filterfalse(is_atom, _first_children(value)))
+    return set(depths)
 
 
-def _parts(value: object) -> Iterable[Any]:
+def _first_children(value: object) -> Iterator[Any]:
+    yield from items(value, _INSIDE_ITEMS_MAX)[1]
     kind = type(value)
-    skipped = issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict
-    return () if skipped else islice(attributes(value, _ITEMS_MAX).values(), _ITEMS_MAX)
+    if not (issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict):
+        width = _INSIDE_BUDGET.width
+        yield from islice(attributes(value, width).values(), width)
 
 
 __getattr__ = moved_names(__name__)

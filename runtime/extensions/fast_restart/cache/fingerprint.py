@@ -6,9 +6,7 @@ it.  Functions and classes of installed libraries count by name, and the script'
 
 from __future__ import annotations
 
-import abc
 import copyreg
-import dis
 import functools
 import inspect
 import json
@@ -27,8 +25,14 @@ import xxhash
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.comms.errors import StateError
-from ftrain.comms.host.source_files import is_own_file
-from ftrain.runtime.script.bytecode import code_in
+from ftrain.runtime.script.definitions import (
+    class_definition,
+    code_definition,
+    function_definition,
+    is_in_own_file,
+    names_used_by,
+    packages_imported_by,
+)
 
 _NUMBERS = frozenset({type(None), bool, int, float, complex})
 _PATH_CHARACTERS_MAX = 4096
@@ -141,7 +145,7 @@ class Fingerprint:
             self._add_all("object", _parts(value))
 
     def _note_hidden_reads(self, value: Any) -> None:
-        if isinstance(value, types.FunctionType) and is_own_file(value.__code__.co_filename):
+        if isinstance(value, types.FunctionType) and is_in_own_file(value):
             self._defined.add(value.__name__)
         self._readers |= hidden_readers(value)
         is_memoized = isinstance(value, _MEMOIZED) and value.cache_info().currsize
@@ -151,15 +155,8 @@ class Fingerprint:
 
 def hidden_readers(value: Any) -> set[str]:
     """The libraries and functions with unseen reads that a value is, or that its own code names."""
-    if isinstance(value, types.FunctionType) and is_own_file(value.__code__.co_filename):
-        imported = (
-            one.argval.partition(".")[0]
-            for code in code_in(value.__code__)
-            for one in dis.get_instructions(code)
-            if one.opname == "IMPORT_NAME"
-        )
-        names = _READING_NAMES.intersection(_names_in(value.__code__))
-        return {*names, *_READERS.intersection(imported)}
+    if isinstance(value, types.FunctionType) and is_in_own_file(value):
+        return (names_used_by(value) & _READING_NAMES) | (packages_imported_by(value) & _READERS)
     if isinstance(value, type | types.ModuleType) or inspect.isroutine(value):
         package = _package(value)
         return {package, f"{package}.{getattr(value, '__name__', '')}"} & _READERS
@@ -202,14 +199,13 @@ def _is_raw(array: np.ndarray[Any, Any]) -> bool:
 def _parts(value: Any) -> list[object]:
     """What determines the behaviour of an object."""
     if isinstance(value, types.FunctionType):
-        return _function_parts(value)
-    if isinstance(value, types.CodeType):  # without line numbers and file name
-        names = value.co_names, value.co_varnames, value.co_freevars
-        return [value.co_code, value.co_exceptiontable, value.co_consts, value.co_flags, names]
+        return function_definition(value)
+    if isinstance(value, types.CodeType):
+        return code_definition(value)
     if isinstance(value, types.ModuleType):
         return [value.__name__]
     if isinstance(value, type):
-        return _class_parts(value)
+        return class_definition(value)
     if isinstance(value, types.MethodType):
         return [value.__func__, value.__self__]
     if isinstance(value, staticmethod | classmethod):
@@ -236,50 +232,6 @@ def _reduced(value: Any) -> list[object]:
     if isinstance(parts, str):  # a global, such as a function under lru_cache
         return [getattr(value, "__module__", ""), parts, getattr(value, "__wrapped__", None)]
     return [list(part) if isinstance(part, Iterator) else part for part in parts]
-
-
-def _function_parts(function: types.FunctionType) -> list[object]:
-    code, cells = function.__code__, []
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # not assigned yet
-            cells.append(cell.cell_contents)
-    if not is_own_file(code.co_filename):
-        return [function.__globals__.get("__name__"), code.co_qualname, cells]
-    names = sorted(set(_names_in(code)))
-    if "globals" in names:
-        raise StateError("it calls globals(), so the variables that it uses are not known")
-    used = _named(function.__globals__, names)
-    found = [*used.values(), *cells]
-    modules: dict[str, object] = {}  # for `settings.BLOCK_SIZE`
-    for one in found:
-        is_module = isinstance(one, types.ModuleType) and one.__name__ not in modules
-        if is_module and is_own_file(vars(one).get("__file__")):
-            modules[one.__name__] = attributes = _named(vars(one), names)
-            found += attributes.values()
-    defaults = function.__defaults__, function.__kwdefaults__
-    return [code, defaults, cells, used, modules, _named(vars(function), vars(function))]
-
-
-def _named(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
-    """Dunder names are left out: ``__file__`` would make any edit of the script count."""
-    return {name: namespace[name] for name in names if name in namespace and name[:2] != "__"}
-
-
-def _names_in(code: types.CodeType) -> Iterator[str]:
-    return (name for one in code_in(code) for name in one.co_names)
-
-
-def _class_parts(kind: type) -> list[object]:
-    name = kind.__module__, kind.__qualname__
-    path = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    if kind.__module__ != "__main__" and not is_own_file(path):
-        return [name]
-    members = {
-        key: member
-        for key, member in vars(kind).items()
-        if isinstance(member, types.FunctionType) or (key[:2] != "__" and key not in vars(abc.ABC))
-    }
-    return [name, kind.__bases__, members]
 
 
 def _tokenizer_parts(tokenizer: Any) -> list[object]:

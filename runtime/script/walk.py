@@ -1,0 +1,96 @@
+"""``Walk``: the traversal of the script's objects.
+
+An object's children are its ``items`` and its ``attributes`` (``objects.py``), and for a function
+or a class its ``parts_of_code`` (``functions.py``).  The caller chooses which of them to follow::
+
+    walk = Walk([root], Budget(depth=4))
+    for value in walk:
+        walk.add(attributes(value).values())
+
+An encoder, which builds a value's result from those of its children, is a recursive function
+instead.  It uses the same children and the same :class:`Budget`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice, repeat
+from typing import Any, Generic, TypeVar
+
+from ftrain.runtime.script.budget import Budget
+
+_Node = TypeVar("_Node")
+
+
+def id_of_value(node: tuple[str, Any]) -> int:
+    """Identifies the nodes of a walk that are pairs of a name and a value."""
+    return id(node[1])
+
+
+class Walk(Generic[_Node]):
+    """Yields the roots and all nodes that the caller adds meanwhile, breadth first by default.
+
+    Args:
+        budget: the walk applies its ``depth``, ``level_width`` and ``visits``.
+        identify: returns the id of a node's object, so that each object is visited only once.
+            With None, an object is visited as often as it is added.
+        seen: the ids of objects that are not to be visited.  The walk adds to this set.
+        depth_first: visit a node's children before its siblings.
+    """
+
+    def __init__(
+        self,
+        roots: Iterable[_Node],
+        budget: Budget,
+        *,
+        identify: Callable[[_Node], int] | None = id,
+        seen: set[int] | None = None,
+        depth_first: bool = False,
+    ) -> None:
+        self._left = budget.copy()
+        self._identify = identify
+        self._depth_first = depth_first
+
+        # The depth of the node that is being visited.  That of the roots is 0.
+        self.depth = 0
+
+        # The nodes to visit, each with its depth, and how many were added at each depth.
+        self._pending: deque[tuple[int, _Node]] = deque(zip(repeat(0), roots))
+        self._level_widths: dict[int, int] = {}
+
+        # Visited nodes are kept alive, so that no other object gets an id that was seen.
+        self.seen = set() if seen is None else seen
+        self._visited: list[_Node] = []
+
+    def __iter__(self) -> Iterator[_Node]:
+        left = self._left
+        while self._pending and left.visits > 0:
+            self.depth, node = self._pending.popleft()
+            if self.depth > left.depth:
+                continue
+            if self._identify is not None:
+                identity = self._identify(node)
+                if identity in self.seen:
+                    continue
+                self.seen.add(identity)
+                self._visited.append(node)
+            left.visits -= 1
+            yield node
+
+    def add(self, children: Iterable[_Node]) -> None:
+        """Add children of the current node.  Those beyond the budget are not even read."""
+        depth = self.depth + 1
+        if depth > self._left.depth:
+            return
+        width = self._level_widths.get(depth, 0)
+        added = list(zip(repeat(depth), islice(children, self._left.level_width - width)))
+        self._level_widths[depth] = width + len(added)
+        if self._depth_first:
+            self._pending.extendleft(reversed(added))
+        else:
+            self._pending.extend(added)
+
+    def go_no_deeper(self) -> None:
+        """Finish the current level, and visit nothing below it."""
+        self._left.depth = self.depth
