@@ -26,25 +26,27 @@ TENSOR_UNITS = 4
 _VALUE_UNITS_MIN = TENSOR_UNITS + 2
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class Budget:
     """How much may be read.  A reader sets the limits that it needs, and the others don't apply.
 
     To keep count, a reader subtracts from the totals of a :meth:`copy`.
     """
 
-    # Limits on the shape: the levels below the roots, the children of one container or object, the
-    # values on one level, and the elements in one tensor's sample.
+    # Limits on the data: the items and attributes that are looked at in all, the bytes of strings
+    # and arrays that are read whole in all, and the elements in each tensor's sample.
+    items: int = UNLIMITED
+    nbytes: int = UNLIMITED
+    elements: int = ELEMENTS
+
+    # Limits on the shape: the levels below the roots, the children of one container or object, and
+    # the values on one level.
     depth: int = UNLIMITED
     width: int = UNLIMITED
     level_width: int = UNLIMITED
-    elements: int = ELEMENTS
 
-    # Totals: the objects that are opened, the items and attributes that are looked at, the bytes of
-    # strings and arrays that are read whole, and the units of work.
+    # Limits on the total effort: the objects that are opened, and the units of work.
     visits: int = UNLIMITED
-    items: int = UNLIMITED
-    nbytes: int = UNLIMITED
     work: int = UNLIMITED
 
     def copy(self) -> Budget:

@@ -84,20 +84,18 @@ def items(value: Any, limit: int) -> tuple[int, list[Any]]:
     return 0, []
 
 
-def keyed_items(value: Any, limit: int) -> list[tuple[Any, Any]]:
-    """The first items of a built-in container, each with its key or its index.
+def keyed_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]:
+    """The length and the first items of a built-in container, each with its key or its index.
 
-    A set has none, because its order differs between processes.
+    A set gives no items, because their order differs between processes.
     """
     kind = type(value)
+    if kind is list or kind is tuple:
+        return len(value), list(enumerate(value[:limit]))
     if issubclass(kind, dict):
-        return list(islice(dict.items(value), limit))
-    return [] if issubclass(kind, set | frozenset) else list(enumerate(items(value, limit)[1]))
-
-
-def length(value: Any) -> int:
-    """The length of a built-in container; 0 for other objects."""
-    return items(value, 0)[0]
+        return dict.__len__(value), list(islice(dict.items(value), limit))
+    count, first = items(value, limit)
+    return count, [] if issubclass(kind, (set, frozenset)) else list(enumerate(first))
 
 
 def subscript(key: Any, position: int) -> str:

@@ -40,7 +40,6 @@ from ftrain.runtime.script.objects import (
     defines,
     items,
     keyed_items,
-    length,
     module_of,
     packages_of,
 )
@@ -100,8 +99,9 @@ def _text(value: Any, depth: int) -> str:
         pairs = ((key, _text(item, depth + 1)) for key, item in _first_items(value))
         inner = ", ".join(f"{key}: {text}" for key, text in pairs if text and type(key) is str)
         return inner and f"{{{inner}}}"
-    if issubclass(kind, list | tuple) and length(value) <= _TEXT_BUDGET.width:
-        texts = (_text(item, depth + 1) for item in items(value, _TEXT_BUDGET.width)[1])
+    count, first = items(value, _TEXT_BUDGET.width)
+    if issubclass(kind, list | tuple) and count <= _TEXT_BUDGET.width:
+        texts = (_text(item, depth + 1) for item in first)
         inner = ", ".join(filter(None, texts))
         return inner and f"({inner})"
     return ""
@@ -130,7 +130,7 @@ def _first_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
             with suppress(NeedsCodeError):
                 yield key, item_of(mapping, key)
     elif runs_script_code(kind, "items", "__iter__", "__getitem__"):
-        yield from keyed_items(mapping, width)
+        yield from keyed_items(mapping, width)[1]
     else:
         yield from islice(mapping.items(), width)
 
@@ -193,7 +193,7 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
                 yield f"{name}.{key_text}", part
         return
     if issubclass(kind, dict):
-        held = keyed_items(value, width)
+        held = keyed_items(value, width)[1]
     elif issubclass(kind, _RECORDS) or defines(kind, "__dataclass_fields__"):
         held = list(attributes(value, width).items())
     else:

@@ -27,7 +27,7 @@ from ftrain.runtime.script.objects import (
     attributes,
     class_name,
     is_loader,
-    length,
+    items,
     module_of,
     source_of,
 )
@@ -130,7 +130,7 @@ def _referents(value: Any, kind: _Kind) -> Iterator[Any]:
         # A loader's own generator only seeds its workers.
         parts = [part for name, part in attributes(value).items() if "generator" not in name]
         yield from gc.get_referents(parts)
-    elif length(value) <= (_HOLDER_ITEMS_MAX if kind is _Kind.HOLDER else _BUDGET.width):
+    elif items(value, 0)[0] <= (_HOLDER_ITEMS_MAX if kind is _Kind.HOLDER else _BUDGET.width):
         yield from gc.get_referents(value)
 
 

@@ -34,7 +34,6 @@ from ftrain.runtime.script.objects import (
     class_name,
     is_atom,
     keyed_items,
-    length,
     subscript,
 )
 from ftrain.runtime.script.positions import position_of
@@ -452,10 +451,9 @@ def _is_data(look: Look, key: Key, value: Any) -> bool:
 def _split(entry: Entry, depth: int) -> Iterator[Entry]:
     """Split a small dict into an entry per item, to tell a timer from a counter beside it."""
     value = entry.value
-    is_dict = issubclass(type(value), dict)
-    if is_dict and depth < _SPLIT_BUDGET.depth and length(value) <= _SPLIT_BUDGET.width:
-        pairs = keyed_items(value, _SPLIT_BUDGET.width)
-        keys = [key for key, _ in pairs]
+    if issubclass(type(value), dict) and depth < _SPLIT_BUDGET.depth:
+        count, pairs = keyed_items(value, _SPLIT_BUDGET.width)
+        keys = list(dict.keys(value)) if count <= _SPLIT_BUDGET.width else []
         if keys and all(type(key) is str for key in keys):
             yield Entry(entry.label, entry.role, sorted(keys), entry.key, entry.item)
             for position, (key, part) in enumerate(pairs):

@@ -148,7 +148,7 @@ def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
 
 def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
     """A container's items, as (access expression, "", part)."""
-    pairs = keyed_items(value, _BUDGET.width)
+    _, pairs = keyed_items(value, _BUDGET.width)
     return ((subscript(k, at), "", part) for at, (k, part) in enumerate(pairs) if is_atom(k))
 
 

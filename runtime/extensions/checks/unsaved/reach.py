@@ -41,8 +41,8 @@ from ftrain.runtime.script.objects import (
     classes,
     defines,
     is_atom,
+    items,
     keyed_items,
-    length,
     module_of,
     packages_of,
     subscript,
@@ -234,7 +234,8 @@ class Reach:
         for value in objects:
             way, own, variables = self._way(value), views[id(value)], None
             if way is _Way.ITEMS:
-                own.update([_view_many] if _is_too_wide(value) else item_views(value))
+                few = items(value, 0)[0] <= _BUDGET.width
+                own.update(item_views(value) if few else [_view_many])
             elif way is _Way.GLOBALS:
                 own.add(view_module)
                 variables = globals_of(value)
@@ -308,7 +309,8 @@ class Reach:
         value, way = owner.value, self._way(owner.value)
         self._left.items -= _ITEMS_PER_VISIT
         if way is _Way.ITEMS:
-            inside = [] if _is_too_wide(value) else keyed_items(value, _BUDGET.width)
+            count, inside = keyed_items(value, _BUDGET.width)
+            inside = inside if count <= _BUDGET.width else []
             self._left.items -= len(inside)
             for position, (key, part) in enumerate(inside):
                 if self._way(part) is not _Way.NOWHERE and is_atom(key):
@@ -384,12 +386,8 @@ def _since(grown: dict[Any, Any], length: int) -> list[Any]:
     return list(islice(reversed(grown), len(grown) - length))[::-1]
 
 
-def _is_too_wide(container: Any) -> bool:
-    return length(container) > _BUDGET.width
-
-
 def _view_many(container: Any) -> Collection[Any]:
-    return (_is_too_wide(container),)
+    return (items(container, 0)[0] > _BUDGET.width,)
 
 
 def _view_bound(value: Any) -> Collection[Any]:
