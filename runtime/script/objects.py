@@ -84,6 +84,20 @@ def items(value: Any, limit: int) -> tuple[int, list[Any]]:
     return 0, []
 
 
+def keyed_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]:
+    """The length and the first items of a built-in container, each with its key or its index.
+
+    A set gives no items, because their order differs between processes.
+    """
+    kind = type(value)
+    if kind is list or kind is tuple:
+        return len(value), list(enumerate(value[:limit]))
+    if issubclass(kind, dict):
+        return dict.__len__(value), list(islice(dict.items(value), limit))
+    count, first = items(value, limit)
+    return count, [] if issubclass(kind, (set, frozenset)) else list(enumerate(first))
+
+
 def subscript(key: Any, position: int) -> str:
     """``[key]`` for a container's item with a built-in key.  A very long key is abbreviated."""
     is_long = (type(key) is str or type(key) is bytes) and len(key) > _KEY_LENGTH_MAX

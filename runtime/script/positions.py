@@ -1,0 +1,45 @@
+"""Reads how far a generator has come, without advancing it."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+from types import GeneratorType
+from typing import Any
+
+from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.bytecode import incremented_variables
+from ftrain.runtime.script.frames import local_variables
+from ftrain.runtime.script.walk import Walk
+
+COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
+"""The built-in iterators that can tell how many items they have left."""
+
+_COUNTERS = set(map(id, (*COUNTED, itertools.count)))
+_WRAPPERS = set(map(id, (GeneratorType, enumerate, itertools.islice)))
+_BUDGET = Budget(visits=16)
+
+
+def is_waiting(generator: Any) -> bool:
+    """Whether a generator is neither running nor finished."""
+    return not generator.gi_running and generator.gi_frame is not None
+
+
+def position_of(generator: Any) -> list[Any]:
+    """Returns a generator's integer counters, and those iterators of its loops that can count.
+
+    Its other variables may be random, and say nothing about where it is.
+    """
+    position: list[Any] = []
+    walk = Walk([generator], _BUDGET, identify=None)
+    for iterator in walk:
+        if type(iterator) is GeneratorType:
+            if not iterator.gi_suspended or iterator.gi_frame is None:
+                continue
+            variables = local_variables(iterator.gi_frame)
+            counters = map(variables.get, incremented_variables(iterator.gi_code))
+            position += (counter for counter in counters if type(counter) is int)
+        parts = gc.get_referents(iterator)
+        position += (part for part in parts if id(type(part)) in _COUNTERS)
+        walk.add(part for part in parts if id(type(part)) in _WRAPPERS)
+    return position
