@@ -199,7 +199,7 @@ class LoopEnd:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Reports an error in the block as a failure of the rank, and clears the mark afterwards."""
+        """Reports an error in the block as a failure of the rank, and then clears the mark."""
         try:
             yield
             self._lifecycle.rollback.leave()
