@@ -19,7 +19,6 @@ Shared by all packages:
 
 - ``errors.py``: every error that ftrain raises on purpose, with its exit code.
 - ``environment.py``: the only module that reads environment variables.
-- ``generated.py``: finds the time stamps and job ids in names and commands.
 - ``job.py``: ``job.json``, which the supervisor writes for the processes that it starts.
 - ``clock.py``: a clock that tests can replace.
 - ``timers.py``: periodic timers that share their wake-ups.

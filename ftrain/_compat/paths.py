@@ -261,7 +261,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.entry": ("runtime.base.rank_process",),
     "runtime.extensions.checks.unsaved.changes": ("runtime.state.values.samples",),
     "runtime.extensions.checks.unsaved.values": ("runtime.script.look",),
-    "runtime.extensions.experiment.place": ("comms.generated", "_compat.experiments"),
+    "runtime.extensions.experiment.place": ("runtime.script.generated", "_compat.experiments"),
     "runtime.extensions.experiment.rules": (
         "runtime.extensions.experiment.facts",
         "_compat.experiments",

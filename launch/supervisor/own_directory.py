@@ -26,7 +26,6 @@ from ftrain.checkpoint.storage.lock import InUseError, in_turn
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.files.run_files import make_run_directory
-from ftrain.comms.generated import command_digests, is_same_command, is_same_text
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.run_files.events import (
@@ -42,6 +41,7 @@ from ftrain.launch.common.validation.script import Script
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.runtime.extensions.experiment.new_runs import open_token
 from ftrain.runtime.extensions.experiment.records import read_trainers
+from ftrain.runtime.script.generated import command_digests, is_same_command, is_same_text
 
 _TURN_FILE = Path("state", "start.lock")  # in the default directory
 _OWNER_FILE = Path("state", "command.json")  # in a command's own directory

@@ -31,7 +31,6 @@ from ftrain.comms.environment import (
 from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.handoff import launch_handoff, run_handoff
-from ftrain.comms.generated import command_digests
 from ftrain.comms.host.host_memory import available_memory_bytes
 from ftrain.comms.job import JobSpec, job_file_name, write_job
 from ftrain.comms.monitoring.events import EventLog
@@ -106,6 +105,7 @@ from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED
 from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand
+from ftrain.runtime.script.generated import command_digests
 from ftrain.snapshot.memory import in_words
 
 _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a fork server with torch in it

@@ -40,4 +40,5 @@ Before the script runs, for the launcher:
 Names:
 
 - ``guesses.py``: word lists and name patterns.
+- ``generated.py``: finds the time stamps and job ids in names and commands.
 """

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from ftrain.checkpoint.destination import rank_store, store_holding
 from ftrain.comms.environment import RankEnvironment, TypedCommand
 from ftrain.comms.errors import NewStartError
-from ftrain.comms.generated import command_digests, is_same_command, job_ids
 from ftrain.comms.protocol.messages import ChoiceReport, StartRequest
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
@@ -44,6 +43,7 @@ from ftrain.runtime.extensions.experiment.rules import (
     decide,
     nearest,
 )
+from ftrain.runtime.script.generated import command_digests, is_same_command, job_ids
 
 _REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
 _IMPORTS_S = 60  # that a script without the launcher may have run before it imported ftrain

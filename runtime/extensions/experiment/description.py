@@ -25,7 +25,6 @@ from torch.utils.data import Dataset, Sampler
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.environment import variable
-from ftrain.comms.generated import job_ids, without_job_ids, without_times
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.callees import optimizes
@@ -33,6 +32,7 @@ from ftrain.runtime.script.flow.code_digest import Code, Read, code_of
 from ftrain.runtime.script.flow.influence import is_near_now
 from ftrain.runtime.script.flow.program import words
 from ftrain.runtime.script.functions import closure_of, globals_of_function
+from ftrain.runtime.script.generated import job_ids, without_job_ids, without_times
 from ftrain.runtime.script.guesses import is_harmless
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.files.atomic_file import write_atomically
-from ftrain.comms.generated import is_same_command
 from ftrain.runtime.extensions.experiment.records import Record, read_trainers
+from ftrain.runtime.script.generated import is_same_command
 
 
 class RunEnd(StrEnum):

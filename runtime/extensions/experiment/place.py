@@ -17,7 +17,6 @@ import numpy as np
 import xxhash
 
 from ftrain._compat import moved_names
-from ftrain.comms.generated import differs_by_job_id, without_times
 from ftrain.runtime.extensions.experiment.facts import Folder
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity
@@ -32,6 +31,7 @@ from ftrain.runtime.script.frames import (
     visible_variables,
 )
 from ftrain.runtime.script.functions import runs_script_code
+from ftrain.runtime.script.generated import differs_by_job_id, without_times
 from ftrain.runtime.script.modules import is_outside_site_packages, is_scripts
 from ftrain.runtime.script.objects import (
     attributes,

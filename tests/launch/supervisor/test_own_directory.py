@@ -15,7 +15,6 @@ import pytest
 from ftrain.checkpoint.storage.lock import hold
 from ftrain.comms.environment import TypedCommand
 from ftrain.comms.errors import RunDirectoryError
-from ftrain.comms.generated import command_digests
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.cli import main
@@ -24,6 +23,7 @@ from ftrain.launch.common.validation.script import check_script
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.own_directory import DirectoryChoice
 from ftrain.runtime.extensions.experiment.records import Identity, Record, write_trainers
+from ftrain.runtime.script.generated import command_digests
 
 DEFAULT = Path("ftrain-runs/train")
 

@@ -16,7 +16,6 @@ from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, TypedCommand, encode_context
 from ftrain.comms.errors import NewStartError
-from ftrain.comms.generated import command_digests
 from ftrain.comms.protocol.messages import Formation, RestoreLevel, RestorePlan
 from ftrain.configs.schema import (
     OPTIONAL_FEATURES,
@@ -33,6 +32,7 @@ from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand, store
 from ftrain.runtime.extensions.experiment.program import PROGRAM
 from ftrain.runtime.integrations import driver
 from ftrain.runtime.integrations.attach import forget_attached
+from ftrain.runtime.script.generated import command_digests
 
 UNUSED_FEATURES = tuple(one for one in OPTIONAL_FEATURES if one != "fingerprints")
 

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from ftrain.comms.generated import command_digests, is_same_command, is_same_text, job_ids
+from ftrain.runtime.script.generated import command_digests, is_same_command, is_same_text, job_ids
 
 
 @pytest.mark.parametrize(
