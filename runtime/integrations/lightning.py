@@ -8,7 +8,6 @@ of an interrupted epoch.
 from __future__ import annotations
 
 import math
-import re
 import signal
 import sys
 import weakref
@@ -31,6 +30,7 @@ from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
 from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
 from ftrain.runtime.integrations.own_loops import OwnLoopWatch
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.state.data.dataset_summary import datasets_of
 from ftrain.runtime.state.data.wrapped import WrappedPosition
 
@@ -56,7 +56,6 @@ _BEFORE_UPDATE = (
     "on_after_backward",
     "on_before_optimizer_step",
 )
-_NOT_TRAINING = re.compile("val|test|predict|dev", re.IGNORECASE)
 
 
 class _SkippedBatch(Exception):
@@ -432,7 +431,7 @@ def _training_datasets(source: Any) -> list[Any]:
     """Find the datasets without calling ``train_dataloader()``, which may draw random numbers."""
     if not hasattr(source, "train_dataloader"):
         return datasets_of(SimpleNamespace(loaders=source))
-    values = (one for name, one in vars(source).items() if not _NOT_TRAINING.search(name))
+    values = (one for name, one in vars(source).items() if not Rules.EVALUATION_DATA.search(name))
     found = (one.dataset if isinstance(one, DataLoader) else one for one in values)
     return [one for one in found if isinstance(one, Dataset)]
 

@@ -18,15 +18,19 @@ from ftrain.runtime.extensions.experiment.differences import CALLBACK
 from ftrain.runtime.extensions.experiment.place import output_of
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.integrations.lightning_state import callbacks_of
-from ftrain.runtime.script.flow.program import words
-from ftrain.runtime.script.guesses import COMPARED_APART
+from ftrain.runtime.script.guesses import Rules, words
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.state.data.dataset_summary import summarize_datasets
 
-# Words in the names of callbacks that only log or save.
-_REPORTING = {"log", "logger", "logging", "print", "printer", "progress", "summary", "reporter"}
-_REPORTING |= {"monitor", "profiler", "timer", "save", "checkpoint", "writer"}
 _REPORTING_MODULES = ("transformers.integrations.", "transformers.utils.notebook")
+# A record has these arguments apart from the settings, with rules of their own.
+_COMPARED_APART = {
+    "max_steps",
+    "num_train_epochs",
+    "max_epochs",
+    "seed",
+    "per_device_train_batch_size",
+}
 # Trainer's progress, and what the description has under another name.
 _NOT_SETTINGS = ("args", "state", "control", "callback_handler", "hub_model_id", "current_flos")
 # Lightning keeps these arguments elsewhere.  `callbacks` and `plugins` become several settings.
@@ -48,7 +52,7 @@ def describe_huggingface(call: TrainerCall, trainer: Any) -> None:
     call.selects = bool(args.load_best_model_at_end or args.metric_for_best_model)
     found = Description(call.output, selects=call.selects, shows_text=True, reads_code=False)
     given = found.settings_of(args)
-    found.add_all("", {name: one for name, one in given.items() if name not in COMPARED_APART})
+    found.add_all("", {name: one for name, one in given.items() if name not in _COMPARED_APART})
     if (deepspeed := getattr(args, "hf_deepspeed_config", None)) is not None:
         found.add("deepspeed", deepspeed.config)  # the argument may be a file's name
     call.configuration = found.texts()
@@ -80,7 +84,7 @@ def _lightning_arguments(trainer: Any, base: type) -> dict[str, Any]:
     found = {
         name: next((held[one] for one in (name, f"_{name}", f"_{name}_flag") if one in held), None)
         for name in names
-        if name not in COMPARED_APART and name not in _LIGHTNING_APART
+        if name not in _COMPARED_APART and name not in _LIGHTNING_APART
     }
     return found | {
         "strategy": type(trainer.strategy).__name__,
@@ -111,7 +115,7 @@ def _callbacks(callbacks: Iterable[Any]) -> dict[str, Any]:
     counts: Counter[str] = Counter()
     for callback in callbacks:
         name, module = type(callback).__name__, type(callback).__module__
-        if not (words(name) & _REPORTING or module.startswith(_REPORTING_MODULES)):
+        if not (words(name) & Rules.REPORTING_CALLBACKS or module.startswith(_REPORTING_MODULES)):
             counts[name] += 1
             found[CALLBACK + name + f" {counts[name]}" * (counts[name] > 1)] = Settings(callback)
     return found

@@ -39,6 +39,6 @@ Before the script runs, for the launcher:
 
 Names:
 
-- ``guesses.py``: word lists and name patterns.
+- ``guesses.py``: all word lists and name patterns, as rules that decide and guesses that warn.
 - ``generated.py``: finds the time stamps and job ids in names and commands.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import inspect
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -70,6 +71,12 @@ def globals_of_function(function: FunctionType) -> dict[str, Any]:
 def mentioned_names(function: FunctionType) -> tuple[str, ...]:
     """The globals and attributes that the function's own code names, without inner functions."""
     return function.__code__.co_names
+
+
+def local_names_of(value: Any) -> tuple[str, ...]:
+    """The parameters and local variables of a function, behind its decorators; none for others."""
+    code = getattr(inspect.unwrap(value), "__code__", None)
+    return () if code is None else tuple(code.co_varnames)
 
 
 def with_variables(function: FunctionType, values: Mapping[str, Any]) -> FunctionType:

@@ -8,27 +8,13 @@ import tempfile
 from collections.abc import Collection, Sequence
 
 from ftrain.comms.environment import variable
+from ftrain.runtime.script.guesses import Rules
 
 MASK = "*"
-# Dates and times, Unix times, random identifiers, and the version numbers in front of a date.
-# A round number, such as 1500000000 tokens, is none of these.
-_TIMES = re.compile(
-    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?(?!00)[01]\d[-_.]?(?!00)[0-3]\d)"
-    r"([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
-    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d"
-    r"|(?<!\d)(?<!\d\.)1(?!\d{4}0{5})\d{9}(\.\d+|\d{3,9})?(?!\d)"
-    r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
-)
 # An array's task index is left out on purpose: it tells experiments apart.
 _JOB_ID_VARIABLES = (
     *("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_ARRAY_JOB_ID"),
     *("PBS_JOBID", "LSB_JOBID", "JOB_ID", "AWS_BATCH_JOB_ID"),
-)
-# A script's option that says where this launch runs, as in `--master_addr node7`.
-# Any other rank may be LoRA's.
-_ADDRESS = re.compile(
-    r"(?<![^\0])(-*(?:[\w.-]*[_.-])?(?:host|port|addr|(?:node|machine|local|global)[_-]rank))"
-    r"[=\0][^\0]*"
 )
 
 
@@ -42,7 +28,7 @@ def job_ids() -> tuple[str, ...]:
 def without_times(text: str) -> str:
     """``text`` with a mask for time stamps, UUIDs and the names of temporary folders."""
     temporary = re.escape(tempfile.gettempdir())
-    return _TIMES.sub(MASK, re.sub(rf"({temporary}/tmp)\w{{8}}\b", rf"\1{MASK}", text))
+    return Rules.TIME_STAMP.sub(MASK, re.sub(rf"({temporary}/tmp)\w{{8}}\b", rf"\1{MASK}", text))
 
 
 def without_job_ids(text: str, ids: Collection[str], mask: str = MASK) -> str:
@@ -84,7 +70,7 @@ def is_same_text(before: Sequence[str], now: Sequence[str]) -> bool:
 
 
 def _lasting_text(arguments: Sequence[str]) -> str:
-    return without_times(_ADDRESS.sub(r"\1", "\0".join(arguments)))
+    return without_times(Rules.ADDRESS_OPTION.sub(r"\1", "\0".join(arguments)))
 
 
 def _digest(text: str) -> str:

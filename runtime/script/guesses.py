@@ -1,70 +1,497 @@
-"""The names of the settings that can't reach the training.  Any other setting may."""
+"""Every word list and pattern by which ftrain judges a name, path or text that the user chose.
+
+:class:`Rules` decide something: which run a launch continues, what is saved, or how it is restored.
+The manual states each of them.  :class:`Guesses` only word or silence a warning, and code that
+decides must not import them, not even through another module.  ``tests/project/test_guesses.py``
+checks both.
+
+Each comment says what follows if the list is *too wide*, so that it matches a name that it should
+not, and if it is *too narrow*.  Names that Python or a library fixes, such as those of a trainer's
+hooks, are facts.  They stand next to the code that uses them.
+
+This module imports neither torch nor the rest of ftrain.
+"""
 
 from __future__ import annotations
 
 import re
+import time
 from functools import lru_cache
+
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+
+
+def words(name: str) -> set[str]:
+    """The words of an identifier, in lower case: ``log`` and ``dir`` for ``logDir``."""
+    return {word.lower() for word in _WORD.findall(name)}
 
 
 def _names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-LOGGING = _names(
-    """logging_strategy logging_first_step logging_nan_inf_filter log_on_each_node log_level
-    log_level_replica include_num_input_tokens_seen include_tokens_per_second disable_tqdm report_to
-    run_name project trackio_space_id trackio_bucket_id trackio_static_space_id skip_memory_metrics
-    debug log_completions log_completions_hub_repo log_multimodal log_unique_prompts
-    num_completions_to_print logger loggers enable_progress_bar enable_model_summary profiler
-    profiling detect_anomaly barebones enable_autolog_hparams verbose quiet tags notes run_id
-    exp_name experiment_name task_name job_name project_name metrics plot_loss log log_dict
-    model_card_data"""
-)
-EVALUATING = _names(
-    """do_train do_eval do_predict do_test eval_only test_only eval_on_start prediction_loss_only
-    per_device_eval_batch_size eval_do_concat_batches eval_use_gather_object eval_accumulation_steps
-    include_for_metrics batch_eval_metrics bf16_full_eval fp16_full_eval predict_with_generate
-    generation_max_length generation_num_beams generation_config num_generations_eval eval_packing
-    eval_strategy eval_delay limit_val_batches limit_test_batches limit_predict_batches
-    val_check_interval check_val_every_n_epoch num_sanity_val_steps inference_mode compute_metrics
-    preprocess_logits_for_metrics validator validation"""
-)
-SAVING = _names(
-    """output_dir default_root_dir dump_folder overwrite_output_dir save_strategy save_only_model
-    save_on_each_node save_total_limit save_safetensors enable_jit_checkpoint enable_checkpointing
-    model_registry push_to_hub hub_private_repo hub_model_id hub_strategy hub_always_push
-    hub_revision resume resume_from resume_from_checkpoint checkpoint checkpointer"""
-)
-# Where the job runs, for how long, and who runs it.
-PROCESS = _names(
-    """device device_map use_cpu no_cuda accelerator devices num_nodes rank local_rank global_rank
-    node_rank world_size local_world_size global_world_size pid hostname ddp_timeout ddp_backend
-    pin_memory dataloader_pin_memory prefetch_factor dataloader_prefetch_factor fused foreach
-    capturable vllm_server_base_url token hub_token hf_token hf_hub_token auth_token access_token
-    api_key password max_time"""
-)
-# A record has these apart from the settings, with rules of their own.
-COMPARED_APART = _names("max_steps num_train_epochs max_epochs seed per_device_train_batch_size")
-# Where the model is from.  Its weights are compared instead.
-ORIGIN = _names(
-    """_name_or_path name_or_path base_model_name_or_path revision architectures auto_map
-    auto_mapping model_type transformers_version peft_version"""
-)
-# They decide the result of a trainer that stops early, or keeps its best checkpoint.
-_SELECTING = re.compile(
-    r"(eval|save)_(strategy|steps|delay)|limit_val_batches|val_check_interval"
-    r"|check_val_every_n_epoch|compute_metrics"
-)
-_LISTED = LOGGING | EVALUATING | SAVING | PROCESS
-# The usual forms of such names in a script's own settings.
-_FORMS = re.compile(
-    r"(log|logs|logging|print|report|eval|val|valid|validation|test|save|ckpt|checkpoint|out|output"
-    r"|run|cache)_?(every\w*|interval|steps|iters|freq|frequency|dir|folder|path|file|batch_size"
-    r"|dataset|loader|dataloader)"
-    r"|(always_)?save_(checkpoints?|best|last|model)"
-    r"|(slurm|torchelastic|pbs|lsb)_\w+|job_id|restart_count"
-    r"|(use_)?(wandb|mlflow|tensorboard|swanlab|comet|neptune|clearml)(_\w+)?"
-    r"|(\w+_)?(host|port|timeout|secret|api_key|password)"
+def _whole_words(text: str) -> re.Pattern[str]:
+    """A pattern for whole words of a name: ``log`` is in ``log_dir``, but not in ``dialogs``."""
+    return re.compile(rf"(?<![a-z])({text.replace(' ', '|')})(?![a-z])", re.IGNORECASE)
+
+
+class Rules:
+    """The names that decide something.  Each comment ends with a quotation from the manual.
+
+    Most of them shape the descriptions and digests that runs have stored.  After a change here, a
+    saved run may therefore seem to differ from an unchanged script.
+    """
+
+    # ---- Which run a launch continues: settings
+
+    # Settings that are left out of a run's record, by their whole name.  See is_harmless().
+    # Too wide: a finished run's model passes for the result of the new value.
+    # Too narrow: a finished run trains again, and an unfinished one is reported as changed.
+    # Manual: experiments.md, "These names are harmless too".
+    LOGGING_SETTINGS = _names(
+        """logging_strategy logging_first_step logging_nan_inf_filter log_on_each_node log_level
+        log_level_replica include_num_input_tokens_seen include_tokens_per_second disable_tqdm
+        report_to run_name project trackio_space_id trackio_bucket_id trackio_static_space_id
+        skip_memory_metrics debug log_completions log_completions_hub_repo log_multimodal
+        log_unique_prompts num_completions_to_print logger loggers enable_progress_bar
+        enable_model_summary profiler profiling detect_anomaly barebones enable_autolog_hparams
+        verbose quiet tags notes run_id exp_name experiment_name task_name job_name project_name
+        metrics plot_loss log log_dict model_card_data"""
+    )
+    EVALUATING_SETTINGS = _names(
+        """do_train do_eval do_predict do_test eval_only test_only eval_on_start
+        prediction_loss_only per_device_eval_batch_size eval_do_concat_batches
+        eval_use_gather_object eval_accumulation_steps include_for_metrics batch_eval_metrics
+        bf16_full_eval fp16_full_eval predict_with_generate generation_max_length
+        generation_num_beams generation_config num_generations_eval eval_packing eval_strategy
+        eval_delay limit_val_batches limit_test_batches limit_predict_batches val_check_interval
+        check_val_every_n_epoch num_sanity_val_steps inference_mode compute_metrics
+        preprocess_logits_for_metrics validator validation"""
+    )
+    SAVING_SETTINGS = _names(
+        """output_dir default_root_dir dump_folder overwrite_output_dir save_strategy
+        save_only_model save_on_each_node save_total_limit save_safetensors enable_jit_checkpoint
+        enable_checkpointing model_registry push_to_hub hub_private_repo hub_model_id hub_strategy
+        hub_always_push hub_revision resume resume_from resume_from_checkpoint checkpoint
+        checkpointer"""
+    )
+    PROCESS_SETTINGS = _names(
+        """device device_map use_cpu no_cuda accelerator devices num_nodes rank local_rank
+        global_rank node_rank world_size local_world_size global_world_size pid hostname ddp_timeout
+        ddp_backend pin_memory dataloader_pin_memory prefetch_factor dataloader_prefetch_factor
+        fused foreach capturable vllm_server_base_url token hub_token hf_token hf_hub_token
+        auth_token access_token api_key password max_time"""
+    )
+
+    # The usual forms of such names among a script's own settings.
+    # Too wide: a finished run's model passes for the result of the new value.
+    # Too narrow: a finished run trains again, and an unfinished one is reported as changed.
+    # Manual: experiments.md, "Give your script's own settings names of these forms".
+    HARMLESS_FORMS = re.compile(
+        r"(log|logs|logging|print|report|eval|val|valid|validation|test|save|ckpt|checkpoint|out"
+        r"|output|run|cache)_?(every\w*|interval|steps|iters|freq|frequency|dir|folder|path|file"
+        r"|batch_size|dataset|loader|dataloader)"
+        r"|(always_)?save_(checkpoints?|best|last|model)"
+        r"|(slurm|torchelastic|pbs|lsb)_\w+|job_id|restart_count"
+        r"|(use_)?(wandb|mlflow|tensorboard|swanlab|comet|neptune|clearml)(_\w+)?"
+        r"|(\w+_)?(host|port|timeout|secret|api_key|password)"
+    )
+
+    # Harmless settings that do count if the trainer stops early or keeps its best checkpoint.
+    # Too wide: such a trainer trains again after a harmless change.
+    # Too narrow: it returns the best checkpoint of the earlier evaluations.
+    # Manual: experiments.md, "When and how a trainer evaluates and saves does count".
+    SELECTING_SETTINGS = re.compile(
+        r"(eval|save)_(strategy|steps|delay)|limit_val_batches|val_check_interval"
+        r"|check_val_every_n_epoch|compute_metrics"
+    )
+
+    # Attributes that say where a model is from.  Its weights are compared instead.
+    # Too wide: a new value is not noticed.  Too narrow: a copy of a model counts as another one.
+    # Manual: names.md, "Says where a model is from".
+    MODEL_ORIGIN = _names(
+        """_name_or_path name_or_path base_model_name_or_path revision architectures auto_map
+        auto_mapping model_type transformers_version peft_version"""
+    )
+
+    # Float settings of a trainer that are no hyperparameters.  It is used only where a record has
+    # no full description, as for a run of an early release.
+    # Too wide: a new value is not noticed there.  Too narrow: a new interval counts as a change.
+    # Manual: experiments.md, "A run of an earlier release is compared by what that release".
+    PERIOD_SETTING = re.compile("steps|epochs|eval|delay|time|interval|every")
+
+    # Settings whose text is a path, and is compared in its absolute form.
+    # Too wide: a plain text seems to change with the working directory.
+    # Too narrow: another spelling of the same path counts as a change.
+    # Manual: names.md, "Is a path".
+    PATH_SETTING = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
+
+    # A seed, whose value is not compared if it comes from the clock or the job, or in a restart.
+    # Too wide: a large new number counts only as drift.
+    # Too narrow: a seed from the clock counts as a new setting in each launch.
+    # Manual: names.md, "Is a seed".
+    SEED_SETTING = re.compile("seed")
+
+    # A loop's own limit of steps or epochs.
+    # Too wide: a higher value continues a finished run, although it is another experiment.
+    # Too narrow: a higher limit starts a finished run from step 0.
+    # Manual: names.md, "Is the loop's limit".
+    LIMIT_SETTING = re.compile(
+        r"(^|\.)((max|num|n|total|train)_)*(epochs|steps|iters)$", re.IGNORECASE
+    )
+
+    # Settings that may change together with the limit, and those among them that are a schedule's.
+    # Too wide: a change that comes with a new limit is not reported.
+    # Too narrow: a longer run counts as having other settings, and may start from step 0.
+    # Manual: names.md, "May change with the limit".
+    FOLLOWS_LIMIT = re.compile(
+        r"sched|milestones|^(?!.*accumul).*(?<![a-z])(epochs?|steps|iters|iterations|updates|t_max)$",
+        re.IGNORECASE,
+    )
+    SCHEDULE_SETTING = re.compile("sched")
+
+    # Settings that may change together with the number of ranks.
+    # Too wide: a change that comes with a resize is not reported.
+    # Too narrow: a resized launch counts as another experiment.
+    # Manual: experiments.md, "Together with the number of ranks: batch sizes, accumulation".
+    FOLLOWS_RANKS = re.compile(
+        r"batch|accumul|steps_per|warmup|sampler|scheduler|ddp|fsdp|deepspeed|parallel|strategy"
+        r"|shard|distributed|world|replicas|devices|nodes|gpus|sync|workers|average_tokens|master"
+        r"|is_main",
+        re.IGNORECASE,
+    )
+
+    # Fields of a model's or an adapter's configuration that change how it is trained, and not what
+    # it computes.  The choice of an adapter's layers is here because it shows in the parameters.
+    # Too wide: saved weights continue in a model that computes something else.
+    # Too narrow: a launch is refused that could have continued.
+    # Manual: names.md, "Changes only how the model is trained".
+    TRAINING_FIELD = re.compile(
+        r"drop|init|cache|loss|checkpoint|token_id|dtype|attn_impl|mask_|noise|jitter|smoothing"
+        r"|output_|return_|problem_type|max_position|max_length|label|task_|runtime_config|torch_"
+        r"|target_|exclude_|modules_to_save"
+    )
+
+    # The scale of a script's own LoRA layer, as "Class.attribute".
+    # Too wide: a launch is refused that could have continued.
+    # Too narrow: saved weights continue under another scale, and the change is reported.
+    # Manual: names.md, "Changes what the weights mean".
+    OWN_LORA_SCALE = re.compile(r"\w*lora\w*\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
+
+    # ---- Which run a launch continues: code
+
+    # Words in the class names of callbacks that are left out of the record.
+    # Too wide: an edit of such a callback is not noticed.
+    # Too narrow: a finished trainer trains again when a logger is added.
+    # Manual: names.md, "A callback that only reports".
+    REPORTING_CALLBACKS = _names(
+        """log logger logging print printer progress summary reporter monitor profiler timer save
+        checkpoint writer"""
+    )
+
+    # Words in the names of functions whose code is left out, unless they call backward() or step()
+    # or compute the loss.  Evaluating counts if it selects the trainer's result.
+    # Too wide: an edit of such a function is not noticed.
+    # Too narrow: a finished run trains again after an edit of its evaluation.
+    # Manual: names.md, "A function that only reports".
+    REPORTING_FUNCTIONS = _names("test export plot")
+    EVALUATING_FUNCTIONS = _names("eval evaluate evaluation val validate validation metrics")
+
+    # Words in the names of methods, such as log_prob(), that count only if other code that counts
+    # calls them, or if they call backward() or step().
+    # Too wide: an edit of a method that only a library calls is not noticed.
+    # Too narrow: a finished run trains again after an edit of such a method.
+    # Manual: names.md, "A method outside training".
+    METHODS_OUTSIDE_TRAINING = _names(
+        "predict prediction generate log save load repr str init state pretrained teardown"
+    )
+
+    # Words in the name of a call that keep the statement in the code's digest, although the call
+    # stands in a logger's arguments or in a condition around logging.  Guesses.TRAINING_CALLS has
+    # other words, and the two can't be merged, because these are part of stored digests.
+    # Too wide: a finished run trains again after an edit of its logging.
+    # Too narrow: an edit of such a call is not noticed.
+    # Manual: names.md, "A call that trains".
+    CALLS_KEPT_IN_DIGEST = _names("train step backward forward fit update")
+
+    # Words in the name of a call that version 0.5.0 left out of its digests.  They are used only to
+    # compare with its records, and must never change.
+    # Too wide: an edit is not noticed in a run of 0.5.0.  Too narrow: such a run seems edited.
+    # Manual: experiments.md, "A run of an earlier release is compared by what that release".
+    RELEASED_LOGGING_CALLS = _names(
+        """print pprint log logs logger logging warn warning echo write writer writerow stdout
+        stderr console report plt plot tqdm trange pbar bar progress wandb mlflow tensorboard scalar
+        json csv track tracker neptune comet swanlab save"""
+    )
+
+    # ---- Which run a launch continues: values that differ in each launch
+
+    # Calls that read the clock, also with "_ns" at the end, and calls that describe the process.  A
+    # value that a Session's loop reads is not compared if it is computed from one of them.
+    # Too wide: a new value is not noticed.  Too narrow: an unchanged script seems changed.
+    # Manual: names.md, "Differs in each launch".
+    CLOCK_CALLS = _names("time perf_counter monotonic process_time now utcnow default_timer")
+    PROCESS_CALLS = _names("getpid getppid gethostname attempt uuid4 mkdtemp")
+
+    # Neither is a value compared that the set-up computes from the restored step.  These words find
+    # the Session, and the functions that belong to the set-up.  See is_set_up_function().
+    # Too wide: a new value is not noticed.  Too narrow: a resumed script seems changed.
+    # Manual: names.md, "Belongs to the set-up".
+    SESSION_WORDS = _names("session")
+    SET_UP_WORDS = _names("init setup load resume restore")
+    START_WORDS = _names("start begin")
+    RUN_WORDS = _names("train fit")
+    STEP_WORDS = _names("batch")
+
+    # Neither a number so close to time.time() nor today's date is compared.
+    # Too wide: a new large count is not noticed.  Too narrow: an unchanged script seems changed.
+    # Manual: names.md, "within 30 days of `time.time()`".
+    CLOCK_DISTANCE_S = 30 * 24 * 3600
+    DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
+
+    # What is masked in texts, folders and commands: dates and times with a version number in front,
+    # Unix times, and UUIDs.  A round number, such as 1500000000 tokens, is none of these.
+    # Too wide: two experiments pass for one.  Too narrow: a requeued job passes for a new one.
+    # Manual: experiments.md, "a new job id and a new time stamp".
+    TIME_STAMP = re.compile(
+        r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?(?!00)[01]\d[-_.]?(?!00)[0-3]\d)"
+        r"([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
+        r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d"
+        r"|(?<!\d)(?<!\d\.)1(?!\d{4}0{5})\d{9}(\.\d+|\d{3,9})?(?!\d)"
+        r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
+    )
+
+    # A script's option that says where this launch runs, as in `--master_addr node7`, in arguments
+    # that are joined by "\0".  Other ranks than these are left out, because they may be LoRA's.
+    # Too wide: two commands pass for one.  Too narrow: a requeued job with --new starts again.
+    # Manual: experiments.md, "apart from job ids, times, hosts and ports".
+    ADDRESS_OPTION = re.compile(
+        r"(?<![^\0])(-*(?:[\w.-]*[_.-])?(?:host|port|addr|(?:node|machine|local|global)[_-]rank))"
+        r"[=\0][^\0]*"
+    )
+
+    # ---- Which run a launch continues: output
+
+    # The setting that has a Session's output folder, and the endings that mean a folder.
+    # Too wide: a new value of another path starts a new run.
+    # Too narrow: two experiments count as having one folder, so one may continue the other.
+    # Manual: experiments.md, "A Session's output folder is a variable, argument or configuration".
+    OUTPUT_SETTING = re.compile(r"(^|\.)(out|output)_?(dir|folder|path|file)$", re.IGNORECASE)
+    FOLDER_ENDINGS = ("dir", "folder")
+
+    # The files of weights that a Session's loop has saved, which a finished run must still have.
+    # Too wide: deleting another file trains again.  Too narrow: a deleted model is not made again.
+    # Manual: names.md, "Holds weights".
+    WEIGHTS_SUFFIXES = _names(".pt .pth .ckpt .safetensors .bin .distcp .npz .pkl .tar")
+
+    # Entries of a trainer's output folder that a finished run need not have any more.
+    # Too wide: a deleted result is not made again.  Too narrow: deleting a log trains again.
+    # Manual: experiments.md, "except logs and hidden files".
+    NO_RESULT_FILE = re.compile(
+        r"\..*|tmp.*|.*\.(tmp|lock|pid|log|out|err)|ftrain-runs|__pycache__"
+        r"|runs|logs|wandb|mlruns|tensorboard|events\.out\..*"
+    )
+
+    # ---- Which run a launch continues: data
+
+    # A dataset's attributes that may differ between two launches on the same data.  The digest of
+    # the content leaves out only single numbers and texts.  The summary leaves out any value.
+    # Too wide: changed data is not noticed.  Too narrow: unchanged data seems changed.
+    # Manual: names.md, "Describes the process".
+    PROCESS_ATTRIBUTE = _whole_words(
+        "rank world replicas? workers? procs? process(es)? pid distributed device epochs? "
+        "count(er)? calls (start|end|load)_time ^_*time$ timestamp elapsed fingerprint "
+        "host(name)? shm"
+    )
+    PROCESS_ATTRIBUTE_IN_SUMMARY = re.compile(
+        r"rank|world|replica|worker|proc|distributed|device|epoch|cache|count|calls|time|pid|log|"
+        r"fingerprint|state|(^|_)shm(_|$)|_info$|^_format",
+        re.IGNORECASE,
+    )
+
+    # A dataset's attributes, subfolders and files that the program writes to.  They are not read.
+    # Too wide: changed data is not noticed.  Too narrow: unchanged data seems changed.
+    # Manual: names.md, "Is written by the program".
+    WRITTEN_PLACE = _whole_words(
+        "out(put)?s?(dir|file)? log(s|ging|dir|file)? save(dir)? checkpoints? ckpts? results? "
+        "runs? exp(eriment)?s? cache te?mp(dir)? work(ing)?(dir)? cwd wandb mlruns tensorboard"
+    )
+    CACHE_ATTRIBUTE = re.compile(r"cache\Z")
+    LOG_ATTRIBUTE = re.compile("log")
+    LOG_FILE = re.compile(r"\.log\Z")
+    NO_DATA_FILE = re.compile(r"^\.|^__pycache__$|\.(log|lock|pyc)$|^cache-.*\.arrow$|tfevents")
+
+    # A dataset's attributes that hold no samples: the script's settings, of which only the data's
+    # paths count, and tools, by "module.Class".
+    # Too wide: changed data is not noticed.  Too narrow: a harmless setting changes the data.
+    # Manual: names.md, "Holds no samples".
+    SETTINGS_ATTRIBUTE = _whole_words("^_*(args|config|cfg|conf|opts?|options|hparams|settings)$")
+    TOOL_CLASS = re.compile(
+        r"(torch\.(dtype|device)|random\.\w+|numpy\.(random|dtypes)\..*|logging\..*|_thread\..*"
+        r"|re\..*|torch\.\S*(Generator|ProcessGroup)|tiktoken\..*|.*Tokenizer(Fast)?|.*Processor)$"
+    )
+
+    # Which of a dataset's texts name files, and which of those hold its data and are read.  Other
+    # places, and URLs, are reported as not compared.  The summary samples any file with a suffix.
+    # Too wide: a file that holds no data is read, and its change trains again.
+    # Too narrow: only the name is compared, so a change of the file's content is not noticed.
+    # Manual: names.md, "Names the data's files".
+    PLACE_ATTRIBUTE = _whole_words(
+        r"\w*dirs? director(y|ies) folders? \w*paths? root files? filenames? pattern glob"
+    )
+    DATA_ATTRIBUTE = _whole_words(
+        r"^_*(base_|file_?)?(dir|directory|folder|path|file|filename|pattern|glob)$ root source "
+        r"src data\w* train\w* val(id\w*)? test im(ag)?es? imgs? audio videos? frames? masks? "
+        "labels? ann(otation)?s? shards? corpus inputs?"
+    )
+    URL_ATTRIBUTE = _whole_words("ur[li]s?")
+    DATA_FILE = re.compile(
+        r"\.(jpe?g|png|bmp|gif|webp|tiff?|dcm|nii|wav|flac|mp[34]|ogg|avi|mkv|webm|np[yz]|pth?|bin"
+        r"|pkl|safetensors|txt|[ct]sv|jsonl?|xml|parquet|arrow|h5|hdf5|tar|gz|zst|zip)\Z",
+        re.IGNORECASE,
+    )
+    ABSOLUTE_PATH = re.compile(r"/[^/\s]+/.+\Z")
+    FILE_IN_SUMMARY = re.compile(r"^\S.*\.(?!log$)\w{1,8}$")
+
+    # The attributes of a Lightning module or data module whose datasets are not the training data.
+    # Too wide: a change of that dataset is not noticed.
+    # Too narrow: a finished trainer trains again for other validation data.
+    # Manual: names.md, "Is not the training data".
+    EVALUATION_DATA = re.compile("val|test|predict|dev", re.IGNORECASE)
+
+    # ---- What is saved and restored
+
+    # An attribute of a trainer's subclass that is not saved if it holds a time of day.
+    # Too wide: a restart resets the value.
+    # Too narrow: a limit on the running time counts from the first launch's start.
+    # Manual: names.md, "Is not saved".
+    CLOCK_ATTRIBUTE = re.compile("time|clock|start|began|begin|last|deadline|t0", re.IGNORECASE)
+
+    # A scheduler's numbers that count steps, and so may be stretched in a resize, and those that
+    # never do.
+    # Too wide: a number that only happens to follow the ranks is stretched.
+    # Too narrow: the schedule keeps its old length, and the resize check warns.
+    # Manual: names.md, "Counts steps".
+    SCHEDULE_LENGTH = re.compile(
+        r"step|iter|epoch|update|warm|milestone|total_size|^T_(max|0|i|cur)$"
+    )
+    SCHEDULE_RATE = re.compile(
+        r"(^|_)(lrs?|rate|factor|ratio|mult|gamma|bad_epochs)$|^lr_(init|end)"
+    )
+
+    # A scheduler's number that says where it ends, which a resize has to move.
+    # Too wide: a warning about a fixed end that is none.  Too narrow: that warning is missing.
+    # Manual: names.md, "Counts steps".
+    SCHEDULE_END = re.compile(r"^T_max$|(total|training|max)_(num_)?steps$")
+
+    # ---- What is shown
+
+    # Names and values among the script's arguments that are hidden in messages and records.
+    # Too wide: a printed command has "..." for a plain value.  Too narrow: a secret is shown.
+    # Manual: names.md, "Is a secret".
+    SECRET_NAME = re.compile(
+        r"(?:token|secrets?|passw(?:or)?d|passphrase|(?<![a-z])(?:pass|pwd?)|key|credentials?|auth"
+        r"|authorization|cookie|webhook|dsn)(?![a-z])",
+        re.IGNORECASE,
+    )
+    SECRET_TEXT = re.compile(
+        r"(?<=://).*@|(?<=\?)\w+=.*|\b(?:hf_|sk-|gh[opsu]_|xox.-)[\w-]{8,}|[A-Za-z0-9]{32,}",
+        re.DOTALL,
+    )
+
+
+class Guesses:
+    """The names that only word or silence a warning, or a note of the restart check.
+
+    Two things heed a warning once it is given, and both only by being more careful: a trainer with
+    an unsaved value restarts instead of recovering in place, and ``recovery.check=stop`` stops.
+    """
+
+    # ---- The warning about unsaved values, and the restart check
+
+    # Words in the name of a function or object that only logs.
+    # Too wide: no warning about a value that reaches training only through such a call.
+    # Too narrow: a warning about a value that is only logged.
+    LOGGING = _names(
+        """print pprint log logs logger logging warn warning echo write writer writerow stdout
+        stderr console report plt plot tqdm trange pbar bar progress wandb mlflow tensorboard scalar
+        json csv track tracker neptune comet swanlab"""
+    )
+
+    # The whole names of calls that leave the training as it is.
+    # Too wide: no warning about a value that only decides whether such a call runs.
+    # Too narrow: a warning about such a value.
+    CALLS_WITHOUT_EFFECT = _names(
+        """barrier synchronize empty_cache collect flush sleep mkdir makedirs wait_for_everyone
+        reset_peak_memory_stats set_postfix set_sync_debug_mode"""
+    )
+
+    # Words in the name of a library's call that trains, even if its result is only logged.
+    # Too wide: a warning about a value that is only logged.
+    # Too narrow: no warning about the call's arguments.
+    TRAINING_CALLS = _names("train training step backward forward fit optimize")
+
+    # The usual names of a Trainer callback's parameters.  Writing to the first and returning the
+    # second don't count as training.
+    # Too wide: no warning about a value that goes there.  Too narrow: one about a logged value.
+    CALLBACK_LOGS = "logs"
+    CALLBACK_CONTROL = "control"
+
+    # Words in the name of a time or a speed, which no restart can reproduce.
+    # Too wide: no warning about a lost number.  Too narrow: a warning about a timer.
+    TIMES = _names(
+        """time times timer clock elapsed duration seconds secs sec ms ns dt latency speed
+        throughput deadline timestamp"""
+    )
+
+    # The same for saved numbers that differ when a step is repeated.
+    # Too wide: the check misses a difference.  Too narrow: it reports a measurement as one.
+    MEASUREMENT = re.compile(
+        r"time|clock|elapsed|duration|second|speed|throughput|latency|memory|rss|per_"
+        r"|(?<![a-z])(t|dt|s|ms|us|ns|sec|secs|mem|pid|wall|eta)(?![a-z])",
+        re.IGNORECASE,
+    )
+
+    # A plain value, such as a table's length, that the first step builds again.
+    # Too wide: no note if a lost counter returns by chance.  Too narrow: a note about a cache.
+    CACHE = re.compile("cache", re.IGNORECASE)
+
+    # The whole names of methods that replace all of an object's content.
+    # Too wide: no warning about an object that keeps something.  Too narrow: one about a buffer.
+    RESETTING_METHODS = _names(
+        """clear zero_ fill_ fill copy_ seed manual_seed reset normal_ uniform_ set_state setstate
+        load_state_dict"""
+    )
+
+    # Words in a condition that holds now and then, unlike an option that may be off for good.
+    # Too wide: a warning about code that never runs.  Too narrow: none about a rare change.
+    CHANGING_CONDITIONS = _names("step steps epoch iter iteration it idx rank master main")
+
+    # Words in the name of a library's method that does not run during training, unless it logs.
+    # Too wide: its attributes pass for bookkeeping.  Too narrow: a warning about bookkeeping.
+    LIBRARY_METHODS_OUTSIDE_TRAINING = _names(
+        "init save load push card eval evaluate evaluation test val validation predict prediction"
+    )
+    LIBRARY_METHODS_THAT_LOG = _names("log")
+
+    # ---- Other messages
+
+    # A function that computes the learning rate.  If it raises after a resize, a hint is added.
+    # Too wide: the hint is beside the point.  Too narrow: the error comes without it.
+    RATE_FUNCTION = re.compile(r"(^|_)lr(_|$)|learning_rate|schedul")
+
+    # The parameters of a pipelined model's forward() that get the targets in its check.
+    # Too wide or too narrow: the call fails, and a warning says that the model was not checked.
+    TARGET_PARAMETERS = ("target", "targets", "labels", "y")
+
+
+# ---- Rules that combine several lists
+
+_HARMLESS_SETTINGS = (
+    Rules.LOGGING_SETTINGS
+    | Rules.EVALUATING_SETTINGS
+    | Rules.SAVING_SETTINGS
+    | Rules.PROCESS_SETTINGS
 )
 
 
@@ -75,6 +502,19 @@ def is_harmless(name: str, *, selects: bool = False) -> bool:
     ``selects``: evaluations decide when the trainer stops, or which weights it keeps.
     """
     name = name.lower()
-    if selects and _SELECTING.fullmatch(name):
+    if selects and Rules.SELECTING_SETTINGS.fullmatch(name):
         return False
-    return name in _LISTED or bool(_FORMS.fullmatch(name))
+    return name in _HARMLESS_SETTINGS or bool(Rules.HARMLESS_FORMS.fullmatch(name))
+
+
+def is_set_up_function(name: str) -> bool:
+    """Whether a function of this name runs before the first step, as ``on_train_start`` does."""
+    name_words = words(name)
+    starts_run = name_words & Rules.START_WORDS and name_words & Rules.RUN_WORDS
+    is_start_hook = starts_run and not name_words & Rules.STEP_WORDS
+    return bool(name_words & Rules.SET_UP_WORDS or is_start_hook)
+
+
+def is_near_now(seconds: float) -> bool:
+    """Whether a number may be the result of ``time.time()``."""
+    return abs(seconds - time.time()) < Rules.CLOCK_DISTANCE_S

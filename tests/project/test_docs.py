@@ -75,7 +75,9 @@ def names_in_table(page, header, column):
 
 
 def test_every_harmless_setting_is_documented():
-    listed = harmless.LOGGING | harmless.EVALUATING | harmless.SAVING | harmless.PROCESS
+    rules = harmless.Rules
+    listed = rules.LOGGING_SETTINGS | rules.EVALUATING_SETTINGS
+    listed |= rules.SAVING_SETTINGS | rules.PROCESS_SETTINGS
     assert names_in_table("experiments.md", "| Kind | Names |", 1) == listed
     examples = names_in_table("experiments.md", "| Form | Examples |", 1)
     assert examples

@@ -6,18 +6,14 @@ import re
 import shlex
 from collections.abc import Sequence
 
+from ftrain.runtime.script.guesses import Rules
+
 _HIDDEN = "..."
 _COMMAND_CHARACTERS_MAX = 4000
 _NAME = re.compile(r"--?[A-Za-z][\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
-_SECRET_NAME = re.compile(
-    r"(?:token|secrets?|passw(?:or)?d|passphrase|(?<![a-z])(?:pass|pwd?)|key|credentials?|auth"
-    r"|authorization|cookie|webhook|dsn)(?![a-z])",
-    re.IGNORECASE,
-)
-_SECRET_FIELD = re.compile(rf"{_SECRET_NAME.pattern}[\w'\" -]*[:=]", re.IGNORECASE)  # as in JSON
-_SECRET_TEXT = re.compile(
-    r"(?<=://).*@|(?<=\?)\w+=.*|\b(?:hf_|sk-|gh[opsu]_|xox.-)[\w-]{8,}|[A-Za-z0-9]{32,}", re.DOTALL
-)
+_SECRET_FIELD = re.compile(
+    rf"{Rules.SECRET_NAME.pattern}[\w'\" -]*[:=]", re.IGNORECASE
+)  # as in JSON
 _WEB_PATH = re.compile(r"(https?://[^/\s]+/)\S+")  # a webhook's path is its secret
 
 
@@ -26,13 +22,13 @@ def without_secrets(arguments: Sequence[str]) -> list[str]:
     shown, name = [], ""
     for word in arguments:
         found = _NAME.match(word)
-        if _SECRET_NAME.search(name) and not word.startswith("--"):
+        if Rules.SECRET_NAME.search(name) and not word.startswith("--"):
             shown.append(_HIDDEN)
             continue
         name = word if found and found[0] == word else ""
         if found and not name:
             value = word[found.end() + 1 :]
-            word = f"{found[0]}={_HIDDEN if _SECRET_NAME.search(found[0]) else _value(value)}"
+            word = f"{found[0]}={_HIDDEN if Rules.SECRET_NAME.search(found[0]) else _value(value)}"
         elif not found:
             word = _value(word)
         shown.append(word)
@@ -69,7 +65,7 @@ def difference_text(before: Sequence[str], after: Sequence[str]) -> str:
 
 
 def _value(text: str) -> str:
-    text = _WEB_PATH.sub(rf"\1{_HIDDEN}", _SECRET_TEXT.sub(_HIDDEN, text))
+    text = _WEB_PATH.sub(rf"\1{_HIDDEN}", Rules.SECRET_TEXT.sub(_HIDDEN, text))
     return _HIDDEN if _SECRET_FIELD.search(text) else text
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Real
 from typing import Any
@@ -29,7 +28,7 @@ from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 from ftrain.runtime.extensions.experiment.set_up import libraries_of
 from ftrain.runtime.extensions.experiment.weights import Weights
-from ftrain.runtime.script.guesses import is_harmless
+from ftrain.runtime.script.guesses import Rules, is_harmless
 from ftrain.runtime.state.data.dataset_summary import (
     datasets_of,
     describe_sources,
@@ -42,7 +41,6 @@ _SOURCES = "sources"
 _CONTENT = "the dataset's content has changed"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
-_PERIODS = re.compile("steps|epochs|eval|delay|time|interval|every")
 _SEEDS = (SEED, "Session.seed")  # the saved random state and data position replace these
 _DATA = ("trainer.train_dataset", "data.dataset")  # a list of samples is compared as data
 _TYPED_SEEDS = range(10**6)
@@ -150,7 +148,7 @@ def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
     return {
         name: str(getattr(value, "value", value))
         for name, value in settings.items()
-        if name in _NAMED or (type(value) is float and not _PERIODS.search(str(name)))
+        if name in _NAMED or (type(value) is float and not Rules.PERIOD_SETTING.search(str(name)))
     }
 
 
@@ -271,7 +269,7 @@ def _drift(
             return is_edited or not has_new_arguments
         if one.name in saved.in_effect and saved.identity.configuration.get(one.name) == one.after:
             return True  # the previous launch had it too
-        if "seed" in one.name and is_generated_seed(one.after or "", situation):
+        if Rules.SEED_SETTING.search(one.name) and is_generated_seed(one.after or "", situation):
             return True
         return new_defaults and not (
             one.changes_meaning or _is_of_optimizer(one) or one.name == SEED
@@ -369,7 +367,7 @@ def _limit_text(limits: _Limits) -> str:
 
 def _is_of_schedule(one: Difference, now: Identity) -> bool:
     """A trainer's other settings only repeat its limit.  A script's code may compute from one."""
-    return "sched" in one.name or not now.trainer
+    return bool(Rules.SCHEDULE_SETTING.search(one.name)) or not now.trainer
 
 
 # ---- the rest

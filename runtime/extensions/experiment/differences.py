@@ -8,6 +8,8 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from ftrain.runtime.script.guesses import Rules
+
 # The texts of a description, besides plain values.
 UNKNOWN = "?"  # not compared
 DIGEST = "#"  # begins the text of a long value, of code, or of many modules' unequal values
@@ -23,25 +25,7 @@ SEED = "the seed"
 
 _CHARACTERS_MAX = 60  # of a value in a message
 _COMPARED_MAX = 256  # with each other, for a message
-_SIZED = re.compile(
-    r"batch|accumul|steps_per|warmup|sampler|scheduler|ddp|fsdp|deepspeed|parallel|strategy|shard"
-    r"|distributed|world|replicas|devices|nodes|gpus|sync|workers|average_tokens|master|is_main",
-    re.IGNORECASE,
-)
-_LIMITED = re.compile(
-    r"sched|milestones|^(?!.*accumul).*(?<![a-z])(epochs?|steps|iters|iterations|updates|t_max)$",
-    re.IGNORECASE,
-)
 _WHOLE_NUMBERS = re.compile(r"[\d\[\], ]+")
-_LIMIT = re.compile(r"(^|\.)((max|num|n|total|train)_)*(epochs|steps|iters)$", re.IGNORECASE)
-# These settings of a model or an adapter change how it is trained, and not what it computes.  The
-# choice of an adapter's layers has several spellings, and shows in the parameters.
-_OF_TRAINING = re.compile(
-    r"drop|init|cache|loss|checkpoint|token_id|dtype|attn_impl|mask_|noise|jitter|smoothing"
-    r"|output_|return_|problem_type|max_position|max_length|label|task_|runtime_config|torch_"
-    r"|target_|exclude_|modules_to_save"
-)
-_OWN_LORA = re.compile(r"\w*lora\w*\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,30 +65,32 @@ class Difference:
     def changes_meaning(self) -> bool:
         """Whether the saved weights would compute something else, as under another LoRA scale."""
         if not self.name.startswith((MODEL_CONFIG, ADAPTER)):
-            return self.in_both and bool(_OWN_LORA.fullmatch(self.name))
+            return self.in_both and bool(Rules.OWN_LORA_SCALE.fullmatch(self.name))
         field = self.name.removeprefix(MODEL_CONFIG).removeprefix(ADAPTER)
         # A whole field that one of them lacks is from another version of the library.
-        return (self.in_both or "." in field) and not _OF_TRAINING.search(field)
+        return (self.in_both or "." in field) and not Rules.TRAINING_FIELD.search(field)
 
     @property
     def is_limit(self) -> bool:
         """Whether it is named like a number of steps or epochs."""
-        return bool(self.numbers and _LIMIT.search(self.name))
+        return bool(self.numbers and Rules.LIMIT_SETTING.search(self.name))
 
     def equals_limit(self, before: float | None, after: float | None) -> bool:
         """Whether it is the limit under any name.  A batch size may be equal by chance."""
-        return self.numbers == (before, after) and not _SIZED.search(self.name)
+        return self.numbers == (before, after) and not Rules.FOLLOWS_RANKS.search(self.name)
 
     def follows_limit(self, growth: float) -> bool:
         """Whether it follows from a limit that has grown by this factor, as a schedule's length."""
         if self.changes_meaning:
             return False
-        if _LIMITED.search(self.name):
+        if Rules.FOLLOWS_LIMIT.search(self.name):
             texts = self.before or "0", self.after or "0"
             if all(one.startswith(DIGEST) or _WHOLE_NUMBERS.fullmatch(one) for one in texts):
                 return True
         # A schedule's other numbers, and the rate at which it starts, may be shares of its length.
-        if self.numbers is None or not (_LIMITED.search(self.name) or self.name == "optimizer.lr"):
+        if self.numbers is None or not (
+            Rules.FOLLOWS_LIMIT.search(self.name) or self.name == "optimizer.lr"
+        ):
             return False
         before, after = self.numbers
         powers = (-1,) if self.name == "optimizer.lr" else (1, -1)
@@ -170,7 +156,7 @@ def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
         return circumstances.growth != 1 and _follows_size(one, circumstances.growth)
     if circumstances.restart and circumstances.growth != 1:
         return True  # in an elastic resize, any number may follow the ranks
-    if circumstances.restart and (one.numbers is None or "seed" in one.name):
+    if circumstances.restart and (one.numbers is None or Rules.SEED_SETTING.search(one.name)):
         return True  # other values usually describe the process, and a seed may be the time
     if before.startswith(ARRAY) and after.startswith(ARRAY):
         return not circumstances.seeded or circumstances.growth != 1
@@ -183,7 +169,7 @@ def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
 
 def _follows_size(one: Difference, growth: float) -> bool:
     """Whether it is about the ranks, or was scaled with their number, as a learning rate may be."""
-    if _SIZED.search(one.name):
+    if Rules.FOLLOWS_RANKS.search(one.name):
         return True
     if one.numbers is None or one.changes_meaning:
         return False

@@ -18,17 +18,13 @@ import msgspec
 import xxhash
 
 from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.runtime.script.guesses import Rules
 
 FILE = "outputs.json"
 CLOCK_SKEW_S = 2.0  # between a file's time stamp and the start of the run that wrote it
 _ENTRIES_MAX = 256
 _SAMPLE_BYTES = 1024
 _CHECKPOINT = re.compile(r"checkpoint-\d+|.*\.ckpt")
-_WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp", ".npz", ".pkl", ".tar")
-_NO_RESULT = re.compile(
-    r"\..*|tmp.*|.*\.(tmp|lock|pid|log|out|err)|ftrain-runs|__pycache__"
-    r"|runs|logs|wandb|mlruns|tensorboard|events\.out\..*"
-)
 
 
 class Output(msgspec.Struct):
@@ -61,7 +57,7 @@ class Output(msgspec.Struct):
                 with suppress(OSError):
                     if _CHECKPOINT.fullmatch(one.name):
                         found[one.name] = True
-                    elif is_shared or _NO_RESULT.fullmatch(one.name):
+                    elif is_shared or Rules.NO_RESULT_FILE.fullmatch(one.name):
                         continue
                     elif one.name in self.entries or one.stat().st_mtime > began_s - CLOCK_SKEW_S:
                         found[one.name] = False
@@ -111,7 +107,9 @@ def weights_saved_in(folder: str, began_s: float) -> list[str]:
     patterns = ("*",) if Path.cwd().is_relative_to(root) else ("*", "*/*")
     with suppress(OSError):
         paths = (path for pattern in patterns for path in root.glob(pattern))
-        files = (one for one in islice(paths, 16 * _ENTRIES_MAX) if one.suffix in _WEIGHTS)
+        files = (
+            one for one in islice(paths, 16 * _ENTRIES_MAX) if one.suffix in Rules.WEIGHTS_SUFFIXES
+        )
         found = [str(one.relative_to(root)) for one in files if one.stat().st_mtime > began_s]
     return sorted(filter(str.isprintable, found))[:_ENTRIES_MAX]
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -26,8 +25,8 @@ from ftrain.runtime.extensions.experiment.differences import (
     differences,
 )
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.script.flow.analysis import ScriptAnalysis
-from ftrain.runtime.script.flow.code_digest import Read, forget_sources, loops_of
+from ftrain.runtime.script.flow.code_digest import Read, forget_sources, loops_of, running_loops
+from ftrain.runtime.script.flow.loop_inputs import LoopInputs
 from ftrain.runtime.script.frames import (
     function_name,
     line_of,
@@ -36,7 +35,8 @@ from ftrain.runtime.script.frames import (
     script_frames,
     visible_variables,
 )
-from ftrain.runtime.script.guesses import ORIGIN
+from ftrain.runtime.script.functions import local_names_of
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import classes, is_atom, is_loader, module_of, packages_of
 from ftrain.runtime.state.optimizers.optimizer_state import first_state
@@ -132,8 +132,7 @@ def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
 def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) -> None:
     found.skip(config)
     constructors = (vars(one).get("__init__") for one in classes(type(config)))
-    codes = (getattr(inspect.unwrap(one), "__code__", None) for one in constructors if one)
-    declared = {name for code in codes if code for name in code.co_varnames}
+    declared = {name for one in constructors if one for name in local_names_of(one)}
     declared.update(getattr(config, "__dataclass_fields__", ()))
     values = {k.lstrip("_"): one for k, one in vars(config).items() if _is_setting(k)}
     for name, value in values.items():
@@ -147,7 +146,9 @@ def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) ->
 
 
 def _is_setting(name: str) -> bool:
-    return name not in ORIGIN and (name[:1] != "_" or name.startswith("_attn_implementation"))
+    return name not in Rules.MODEL_ORIGIN and (
+        name[:1] != "_" or name.startswith("_attn_implementation")
+    )
 
 
 def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
@@ -159,7 +160,9 @@ def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
             continue
         found.add_text(CLASS + kind, kind)
         held = found.settings_of(layer).items()
-        found.add_all(f"{kind}.", {k: one for k, one in held if k not in ORIGIN}, depth=1)
+        found.add_all(
+            f"{kind}.", {k: one for k, one in held if k not in Rules.MODEL_ORIGIN}, depth=1
+        )
 
 
 def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> None:
@@ -206,7 +209,8 @@ class LoopValues:
         self, run: RunState, set_up: Mapping[int, int], output: str = "", *, released: bool = False
     ) -> None:
         self._run = run
-        self._matters: Callable[[str], bool] | None = None
+        self._set_up = set_up
+        self._inputs: LoopInputs | None = None
         found = Description(output, skipped=_restored(run), released=released)
         for frame in script_frames():
             code = loops_of(frame, set_up.get(id(frame), 0), released=released)
@@ -235,27 +239,20 @@ class LoopValues:
             return []
         if not (found := differences(saved, self._texts, given)):
             return []
-        self._matters = self._matters or self._analyze()
         found = [one for one in found if self._matters(one.name)]
+        forget_sources()
         return [one for one in found if one.name != _UNNAMED] or found
 
-    def _analyze(self) -> Callable[[str], bool]:
-        """A function that says whether the value of a name reaches the training."""
-        look = look_at(self._run)
-        script = ScriptAnalysis(look, look.modules)
-        influence = script.influence
-        relevant = {name for _, name in influence.relevant}
-        varying = {name for _, name in (*script.derived, *influence.timers, *influence.of_process)}
-
-        def matters(name: str) -> bool:
-            module, read = self._read_of(name)
-            if name.rpartition(".")[2] in varying:
-                return False
-            if read is None or read.is_passed or module not in look.modules:
-                return True
-            return relevant.issuperset((read.variable, *read.attributes))
-
-        return matters
+    def _matters(self, name: str) -> bool:
+        """Whether the value of this name belongs to the experiment."""
+        if self._inputs is None:
+            frames = script_frames()
+            running = [running_loops(frame, self._set_up.get(id(frame), 0)) for frame in frames]
+            self._inputs = LoopInputs(look_at(self._run), filter(None, running))
+        if self._inputs.differs_by_itself(name.rpartition(".")[2]):
+            return False
+        module, read = self._read_of(name)
+        return read is None or self._inputs.reaches_training(module, read)
 
     def _read_of(self, name: str) -> tuple[str, Read | None]:
         while name and name not in self._reads:

@@ -29,11 +29,11 @@ from ftrain.runtime.extensions.pipeline.route import (
     tensors_in,
     without_trace,
 )
+from ftrain.runtime.script.guesses import Guesses
 
 # Relative to the output's norm.  Equal computations may use different kernels, or TF32 on a GPU.
 _TOLERANCES = {torch.bfloat16: 5e-2, torch.float16: 1e-2}
 _TOLERANCE_CPU, _TOLERANCE_GPU = 1e-4, 2e-3
-_TARGET_NAMES = ("target", "targets", "labels", "y")
 
 
 class _NotComparable(Exception):
@@ -146,7 +146,9 @@ class ForwardCheck:
                 named = inspect.signature(self._outline.model.forward).parameters
                 for_blocks |= {key: kwargs.pop(key) for key in kwargs.keys() - named}
                 required = (
-                    n for n in _TARGET_NAMES if n in named and named[n].default is named[n].empty
+                    n
+                    for n in Guesses.TARGET_PARAMETERS
+                    if n in named and named[n].default is named[n].empty
                 )
                 output = self._outline.run(
                     handle, inputs, **dict.fromkeys(required, targets) | kwargs

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import traceback
 import weakref
 from contextlib import suppress
@@ -21,13 +20,13 @@ from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.resize import wording
 from ftrain.runtime.extensions.resize.passes import BackwardPasses
 from ftrain.runtime.script.frames import local_variables
+from ftrain.runtime.script.guesses import Guesses
 from ftrain.runtime.state.resize.history import Check, Update, rates_of
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 
 _EVENTS = ("before_optimizer", "before_snapshot")
-_COMPUTES_RATE = re.compile(r"(^|_)lr(_|$)|learning_rate|schedul")
 _newest: weakref.ref[ResizeCheck] | None = None
 
 
@@ -112,7 +111,9 @@ class ResizeCheck(StepObserver):
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
         in_scheduler = any(is_scheduler(local_variables(frame).get("self")) for frame in frames)
         # Only the function that has raised: one around the whole loop may have such a name too.
-        in_function = any(_COMPUTES_RATE.search(frame.f_code.co_name) for frame in frames[-1:])
+        in_function = any(
+            Guesses.RATE_FUNCTION.search(frame.f_code.co_name) for frame in frames[-1:]
+        )
         if not (in_scheduler or in_function):
             return ""
         return f"the schedule fails after the resize. {self._remedy(check)}"

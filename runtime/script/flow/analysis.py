@@ -11,9 +11,11 @@ from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any
 
-from ftrain.runtime.script.flow.influence import Influence
+from ftrain.runtime.script.flow.by_name import JudgeByName, names_time
+from ftrain.runtime.script.flow.influence import CLOCK, Influence
 from ftrain.runtime.script.flow.liveness import Accesses, Liveness
-from ftrain.runtime.script.flow.program import Name, Program, Scope, paired, words
+from ftrain.runtime.script.flow.program import Name, Program, Scope, paired
+from ftrain.runtime.script.flow.restored import Restored
 from ftrain.runtime.script.functions import closure_scope, parts_of_code
 from ftrain.runtime.script.look import HeldObject, Key, Look, Owner, is_plain, own_classes
 from ftrain.runtime.script.loop import loops_around
@@ -54,8 +56,6 @@ STATE_METHODS = (
     "set_extra_state",
     "on_load_checkpoint",
 )
-_RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
-_COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
 _END_STEP: Name = (".", "end_step")
 _ITEMS_MAX = 4096  # among which the holders of an object are searched, in one value
 _SCANNED_MAX = 1 << 19  # items of all values; each value gets at most half of what is left
@@ -65,25 +65,41 @@ class ScriptAnalysis:
     """Analyses the loop that ``look`` was taken in; ``modules``: each source module's globals."""
 
     def __init__(self, look: Look, modules: Mapping[str, Mapping[str, Any]]) -> None:
-        self.look, has_trainer = look, look.has_trainer
-        self.program = program = Program(modules.values())
-        holding = (keys for key, keys in self._holders.items() if is_plain(look.owners[key].value))
-        self.influence = Influence(program, {name for keys in holding for _, name in keys})
-        self._liveness = Liveness(program, look.models)
-        self.scopes = {scope.key: scope for scope in program.scopes}
-        self._loops = [
-            (loop, self.scopes[one.scope])
-            for one in look.loops
-            if one.scope in self.scopes and not has_trainer
-            for loop in loops_around(self.scopes[one.scope].nodes, one.line)
+        # The live values, and the source.
+        self.look = look
+        self.program = Program(modules.values())
+        self.scopes = {scope.key: scope for scope in self.program.scopes}
+
+        # Which values reach the training.
+        instances = {
+            name
+            for owner_id, keys in self._holders.items()
+            if is_plain(look.owners[owner_id].value)
+            for _, name in keys
+        }
+        self.influence = Influence(self.program, JudgeByName(self.program), instances)
+
+        # What one step reads and sets, and then one iteration of each loop around it.
+        self._liveness = Liveness(self.program, look.models)
+        self._loops = [] if look.has_trainer else self._loops_around_step()
+        self.levels = self._trainer_levels() if look.has_trainer else self._loop_levels()
+
+        # What the set-up computes from the restored step or state.
+        self._restored = Restored(self.program, look, self._loops[:1])
+        self.derived = self._restored.names
+
+    def _loops_around_step(self) -> list[tuple[ast.For | ast.While, Scope]]:
+        loops = [
+            (loop, self.scopes[place.scope])
+            for place in self.look.loops
+            if place.scope in self.scopes
+            for loop in loops_around(self.scopes[place.scope].nodes, place.line)
         ]
         # A loop over callbacks may call begin_step(), and be only a part of the step.
-        ends = (_END_STEP in self._liveness.of_loop(*one).may_read for one in self._loops)
-        del self._loops[: next((number for number, found in enumerate(ends) if found), 0)]
-        self.levels = self._trainer_levels() if has_trainer else self._loop_levels()
-        """What one step does, then one iteration of each loop around it."""
-        self.derived = self._find_derived()
-        """What the set-up computes from the restored step or state."""
+        for number, (loop, scope) in enumerate(loops):
+            if _END_STEP in self._liveness.of_loop(loop, scope).may_read:
+                return loops[number:]
+        return loops
 
     @property
     def loops(self) -> list[ast.For | ast.While]:
@@ -126,6 +142,12 @@ class ScriptAnalysis:
                     return False
                 pending += [outer] * all(outer is not seen for seen in pending)
         return True
+
+    def may_be_timed(self, name: Name) -> bool:
+        """Whether a value depends on the clock, or on what other code calls a time."""
+        sources = self.influence.sources_of(name)
+        unbound = (source for source in sources if source not in self.program.bindings)
+        return CLOCK in sources or any(names_time(variable) for _, variable in unbound)
 
     def may_use(self, held: HeldObject) -> bool:
         """False if the script has given it to its own layer, and then only logs with it."""
@@ -258,46 +280,11 @@ class ScriptAnalysis:
                 name = last_name(call.func)
                 start = [*call.args[1:], *call.keywords] if name == "enumerate" else call.args
                 if name in ("enumerate", "range") and not any(
-                    self._reads_restored(one, scope, self.derived) for one in start
+                    self._restored.is_read_in(argument, scope) for argument in start
                 ):
                     counter = next(paired(loop.target, None))[0]
                     if self.influence.relevant.intersection(self.program.names(counter, scope)):
                         yield scope.key, last_name(counter)
-
-    # ---- what the script sets from restored values
-
-    def _find_derived(self) -> set[Name]:
-        in_loop = {id(node) for loop, _ in self._loops[:1] for node in ast.walk(loop)}
-        derived: set[Name] = set()
-        for scope in self.program.scopes:
-            on_stack = any(scope.key == one.scope for one in self.look.loops)
-            starts = words(scope.name) & {"init", "setup", "load", "resume", "restore"} or (
-                words(scope.name) & {"start", "begin"}
-                and words(scope.name) & {"train", "fit"}
-                and not words(scope.name) & {"batch"}
-            )
-            end = min((loop.lineno for loop, home in self._loops[:1] if home is scope), default=0)
-            nodes = scope.nodes if on_stack or starts else _when_unset(scope)
-            assignments = [n for n in nodes if isinstance(n, ast.Assign | ast.AnnAssign)]
-            for node in sorted(assignments, key=lambda one: one.lineno):
-                if id(node) in in_loop or 0 < end < node.lineno:
-                    continue
-                for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
-                    for target, value in paired(targets, node.value):
-                        if value is not None and self._reads_restored(value, scope, derived):
-                            derived.update(self.program.names(target, scope))
-        return derived
-
-    def _reads_restored(self, value: ast.AST, scope: Scope, derived: set[Name]) -> bool:
-        for node in ast.walk(value):
-            if derived.intersection(self.program.names(node, scope)):
-                return True
-            if isinstance(node, ast.Attribute):
-                holder = last_name(node.value)
-                of_session = holder in self.look.sessions or "session" in words(holder)
-                if node.attr in _COUNTERS or (of_session and node.attr in _RESTORED):
-                    return True
-        return False
 
 
 def is_code(owner: Owner) -> bool:
@@ -318,17 +305,3 @@ def _library_uses(owner: Owner, attribute: str) -> bool:
 
 def _yields(scope: Scope) -> bool:
     return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in scope.nodes)
-
-
-def _when_unset(scope: Scope) -> Iterator[ast.AST]:
-    """The statements that run if something ``is None``, as in a new process."""
-    for node in scope.nodes:
-        if isinstance(node, ast.If):
-            test = node.test
-            parts = (
-                test.values
-                if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And)
-                else [test]
-            )
-            if any(isinstance(p, ast.Compare) and isinstance(p.ops[0], ast.Is) for p in parts):
-                yield from node.body

@@ -10,7 +10,6 @@ import ast
 from collections.abc import Iterator
 from copy import copy
 from functools import cached_property
-from types import FunctionType
 
 from ftrain.runtime.script.flow.analysis import (
     EPOCH_HOOKS,
@@ -18,10 +17,12 @@ from ftrain.runtime.script.flow.analysis import (
     STEP_HOOKS,
     ScriptAnalysis,
 )
+from ftrain.runtime.script.flow.by_name import JudgeByName
 from ftrain.runtime.script.flow.influence import Influence
 from ftrain.runtime.script.flow.mentions import Mentions, names_in
-from ftrain.runtime.script.flow.program import Program, words
-from ftrain.runtime.script.functions import functions_of
+from ftrain.runtime.script.flow.program import Program
+from ftrain.runtime.script.functions import functions_of, own_scope
+from ftrain.runtime.script.guesses import Guesses, words
 from ftrain.runtime.script.look import own_classes
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import class_members, classes, module_of
@@ -33,8 +34,6 @@ _OF_STEPS |= {"step", "get_lr", "lr_lambdas", "compute_loss_func", "data_collato
 _OF_STEPS |= {"dataset", "datasets", "sampler", "batch_sampler", "_modules", "_forward_hooks"}
 _OF_STEPS |= {"_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"}
 _START_HOOKS = {"on_init_end", "on_train_begin", "on_fit_start", "on_train_start"}
-_NOT_TRAINING = {"init", "save", "load", "push", "card", "eval", "evaluate", "evaluation", "test"}
-_NOT_TRAINING |= {"val", "validation", "predict", "prediction"}
 _WRITE_WEIGHTS = {"load_state_dict", "copy_"}
 
 
@@ -87,25 +86,21 @@ class Bookkeeping:
         known, relevant = self._influence
         functions = self._mentions[1].functions
         users = (one for one in functions if attribute in names_in(one.__code__))
-        return attribute not in relevant and all(_key(one) in known for one in users)
+        return attribute not in relevant and all(own_scope(one) in known for one in users)
 
     @cached_property
     def _influence(self) -> tuple[set[str], set[str]]:
         """The functions that training may run, and the attributes that have an effect in those."""
         functions = self._mentions[1].functions
-        keys = set(map(_key, functions))
+        keys = set(map(own_scope, functions))
         program = Program({id(one.__globals__): one.__globals__ for one in functions}.values())
         running = copy(program)
         running.scopes = [
             one for one in program.scopes if {one.key, one.key.partition(".<locals>")[0]} & keys
         ]
-        relevant = Influence(running).relevant
+        relevant = Influence(running, JudgeByName(running)).relevant
         attributes = {name for home, name in relevant if home.startswith(".")}
         return {one.key for one in running.scopes}, attributes
-
-
-def _key(function: FunctionType) -> str:
-    return f"{function.__globals__.get('__name__')}:{function.__code__.co_qualname}"
 
 
 def _names(node: ast.AST) -> Iterator[str]:
@@ -120,7 +115,8 @@ def _hooks(kind: type) -> Iterator[str]:
     for name in (name for one in own for name in class_members(one)):
         if name in _START_HOOKS or name in STATE_METHODS:
             continue
-        is_other = words(name) & _NOT_TRAINING and "log" not in words(name)
+        logs = words(name) & Guesses.LIBRARY_METHODS_THAT_LOG
+        is_other = words(name) & Guesses.LIBRARY_METHODS_OUTSIDE_TRAINING and not logs
         if name.startswith("on_") or (name in inherited and not is_other):
             yield name
 

@@ -16,9 +16,12 @@ from functools import lru_cache, partial
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ftrain.runtime.script.flow.program import mutates, words
+import torch
+
+from ftrain.runtime.script.flow.program import mutates
 from ftrain.runtime.script.frames import local_names, local_variables
 from ftrain.runtime.script.functions import closure_of
+from ftrain.runtime.script.guesses import Rules, words
 from ftrain.runtime.script.loop import loops_around
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import attributes, class_members, class_name, classes, module_of
@@ -74,24 +77,33 @@ _PREPARING = (
     *("json.", "csv.", "logging.", "matplotlib."),
 )
 _READING_METHODS = {
-    "state_dict",
-    "unwrap_model",
-    "item",
-    "items",
-    "tolist",
-    "detach",
-    "cpu",
-    "mean",
+    *("state_dict", "unwrap_model", "item", "items", "tolist", "detach", "cpu", "mean"),
+    *("get", "get_last_lr", "get_rank", "join", "format"),
 }
-_READING_METHODS |= {"get", "get_last_lr", "get_rank", "join", "format"}
-_TRAINING = {"train", "step", "backward", "forward", "fit", "update"}
+# Further calls that leave the training as it is: they wait, free memory, collect numbers from the
+# ranks, or belong to a tracker.  Unlike the calls above, they are part of the code's digest.
+_HARMLESS = {
+    "torch": (
+        "barrier|monitored_barrier|synchronize|empty_cache|reset_peak_memory_stats"
+        "|set_sync_debug_mode|SummaryWriter"
+    ),
+    "accelerate": "wait_for_everyone|gather_for_metrics|reduce|init_trackers",
+    "wandb|mlflow|tensorboardX|swanlab|trackio|tqdm|logging": ".+",
+    "lightning|pytorch_lightning|lightning_fabric": "barrier",
+    "gc": "collect",
+    "time": "sleep",
+}
+# The functions and methods that only return a result, unless their name says that they write.
+_COMPUTING_PACKAGES = (*_PREPARING, "statistics.", "numpy.", "torch.", "psutil.")
+_COMPUTING_METHODS = {*_READING_METHODS, *dir(torch.Tensor), *dir(str), *dir(dict)}
+_CHANGING_BUILTINS = ("next", "setattr")
 _DEPTH_MAX = 12  # of variables and calls that are followed
 
 
 def may_train(nodes: Iterable[ast.AST]) -> bool:
     """Whether they have a call whose name suggests training."""
     calls = (one for node in nodes for one in nodes_in(node) if isinstance(one, ast.Call))
-    return any(words(last_name(one.func)) & _TRAINING for one in calls)
+    return any(words(last_name(one.func)) & Rules.CALLS_KEPT_IN_DIGEST for one in calls)
 
 
 def optimizes(node: ast.AST) -> bool:
@@ -137,8 +149,12 @@ _ANYTHING = _Library()
 
 @lru_cache(4096)
 def _is_known(path: str) -> bool:
-    known = (rf"({packages})\.(.*\.)?({ends})" for packages, ends in _KNOWN.items())
-    return any(re.fullmatch(pattern, path) for pattern in known)
+    return _is_listed(path, _KNOWN)
+
+
+def _is_listed(path: str, table: Mapping[str, str]) -> bool:
+    patterns = (rf"({packages})\.(.*\.)?({ends})" for packages, ends in table.items())
+    return any(re.fullmatch(pattern, path) for pattern in patterns)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -174,6 +190,21 @@ class Names:
             return False
         return not any(map(self.has_effect, ast.iter_child_nodes(call)))
 
+    def is_harmless(self, function: ast.expr) -> bool:
+        """Whether the expression stands for a logger, a saver, or another harmless function."""
+        return all(
+            _is_logger(callee) or _is_harmless(callee) for callee in self._meanings(function)
+        )
+
+    def only_computes(self, function: ast.expr) -> bool:
+        """Whether the expression stands for a library's function that only returns a result."""
+        name = last_name(function)
+        if mutates(name) or name in _CHANGING_BUILTINS or words(name) & Rules.CALLS_KEPT_IN_DIGEST:
+            return False
+        if isinstance(function, ast.Attribute) and name in _COMPUTING_METHODS:
+            return True
+        return self._is_from(function, _COMPUTING_PACKAGES)
+
     def has_effect(self, expression: ast.AST) -> bool:
         """Whether evaluating it seems to train, or to change a variable or an object."""
         for node in nodes_in(expression):
@@ -181,7 +212,7 @@ class Names:
                 return True
             if isinstance(node, ast.Call):
                 name = last_name(node.func)
-                if mutates(name) or name in ("next", "setattr") or self._calls_writer(node, set()):
+                if mutates(name) or name in _CHANGING_BUILTINS or self._calls_writer(node, set()):
                     return True
         return may_train([expression])
 
@@ -226,9 +257,12 @@ class Names:
         """Whether a call only makes a text, a path or a copy, as a logging function needs them."""
         if isinstance(call.func, ast.Attribute) and call.func.attr in _READING_METHODS:
             return True
+        return self._is_from(call.func, _PREPARING)
+
+    def _is_from(self, function: ast.expr, packages: tuple[str, ...]) -> bool:
         return all(
-            isinstance(one, _Library) and any(path.startswith(_PREPARING) for path in one.paths)
-            for one in self._meanings(call.func)
+            isinstance(callee, _Library) and any(path.startswith(packages) for path in callee.paths)
+            for callee in self._meanings(function)
         )
 
     def _meanings(self, node: ast.AST | None) -> Iterator[_Meaning]:
@@ -461,6 +495,12 @@ def _is_logger(callee: _Meaning) -> bool:
     names = callee.names._deeper()
     body = [ast.Expr(node.body)] if isinstance(node, ast.Lambda) else node.body
     return all(map(names._is_silent, body))
+
+
+def _is_harmless(callee: _Meaning) -> bool:
+    return isinstance(callee, _Library) and any(
+        _is_listed(path, _HARMLESS) for path in callee.paths
+    )
 
 
 def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:

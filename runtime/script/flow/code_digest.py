@@ -12,8 +12,9 @@ from typing import Any
 import xxhash
 
 from ftrain.runtime.script.flow.callees import Names, may_train
-from ftrain.runtime.script.flow.influence import is_logging
-from ftrain.runtime.script.flow.program import mutates, words
+from ftrain.runtime.script.flow.program import mutates
+from ftrain.runtime.script.frames import local_scope, module_name
+from ftrain.runtime.script.guesses import Rules, words
 from ftrain.runtime.script.loop import AnyLoop, loops_around
 from ftrain.runtime.script.source import definitions_of, file_of, forget_files
 from ftrain.runtime.script.syntax import chain, children_of, has_line, last_name, nodes_in
@@ -44,6 +45,19 @@ class Code:
     of_loss: frozenset[str]  # the names whose values reach a backward pass
 
 
+@dataclass(frozen=True, slots=True)
+class RunningLoops:
+    """The training loops of a function or module that is on the stack."""
+
+    # The module's name, followed by ":" and the qualified name if it is a function.
+    scope: str
+    names: Names
+
+    # The loops that the frame is in, and those together with its other loops over a Session.
+    current: tuple[AnyLoop, ...]
+    nodes: tuple[AnyLoop, ...]
+
+
 def code_of(function: FunctionType, *, released: bool = False, owner: object = None) -> Code | None:
     """The function's body; None if its source can't be read.
 
@@ -59,17 +73,26 @@ def code_of(function: FunctionType, *, released: bool = False, owner: object = N
     )
 
 
-def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
-    """The loops that a frame is in or has over a Session, but for those around ``set_up_line``."""
+def running_loops(frame: FrameType, set_up_line: int) -> RunningLoops | None:
+    """The frame's outermost loops that are not around ``set_up_line``; None if it is in none."""
     tree = file_of(frame.f_code.co_filename).tree
-    around = [one for one in nodes_in(tree) if _is_function_at(one, frame)]
-    scope = around[-1] if around else tree
+    functions = [node for node in nodes_in(tree) if _is_function_at(node, frame)]
+    scope = functions[-1] if functions else tree
     loops = _outer_loops(scope, set_up_line)
-    current = loops_around(loops, frame.f_lineno)
+    current = tuple(loops_around(loops, frame.f_lineno))
     if not current:
         return None
-    nodes = tuple(one for one in loops if one in current or _is_over_session(one))
-    return _without_logging(nodes, None if released else Names.of_frame(frame, scope, nodes))
+    nodes = tuple(loop for loop in loops if loop in current or _is_over_session(loop))
+    key = local_scope(frame) if functions else module_name(frame)
+    return RunningLoops(key, Names.of_frame(frame, scope, nodes), current, nodes)
+
+
+def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
+    """The code of the frame's :func:`running_loops`.  See :func:`code_of` for ``released``."""
+    loops = running_loops(frame, set_up_line)
+    if loops is None:
+        return None
+    return _without_logging(loops.nodes, None if released else loops.names)
 
 
 def forget_sources() -> None:
@@ -129,7 +152,7 @@ def _was_idle(node: ast.stmt) -> bool:
     """:func:`_is_idle` in version 0.5.0, which went by the words in a callee's name."""
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
         names = map(last_name, chain(node.value.func))
-        logs = any(is_logging(name) or "save" in words(name) for name in names)
+        logs = any(words(name) & Rules.RELEASED_LOGGING_CALLS for name in names)
         return logs and not may_train(node.value.args)
     if isinstance(node, ast.Assign):
         return isinstance(node.value, ast.Dict) and not may_train([node])

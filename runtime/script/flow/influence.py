@@ -1,8 +1,8 @@
-"""Which variables and attributes can influence training, as opposed to only prints and logs.
+"""Finds the variables and attributes that can influence training, and not only prints and logs.
 
 Values flow through assignments, calls and conditions, in any order.  A flow counts once it reaches
-an effect: a call that is made for its effect and is not logging, a write into an object that the
-code has not created, or a result that a library receives.
+an effect: a call that is not harmless, a write into an object that the code has not created, or a
+result that a library receives.  The caller says which calls are harmless, with a :class:`Judge`.
 
 A method's writes to ``self`` don't make the variable that holds the object relevant.  So a meter
 that is only printed is told from another of its class that training reads.
@@ -11,10 +11,10 @@ that is only printed is told from another of its class that training reads.
 from __future__ import annotations
 
 import ast
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
+from ftrain._compat import moved_names
 from ftrain.runtime.script.flow.program import (
     Name,
     Program,
@@ -24,96 +24,107 @@ from ftrain.runtime.script.flow.program import (
     mutates,
     named_attribute,
     paired,
-    words,
 )
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.script.syntax import chain, last_name
 
+# The nodes of the graph that are not variables.  Flows end in the first two, and begin in the rest.
 _EFFECT: Name = ("", "effect")
-_LOGGERS_EFFECT: Name = ("", "effect in a logging function")
-_CLOCK: Name = ("", "clock")
+_EFFECT_IN_LOGGER: Name = ("", "effect in a logging function")
+CLOCK: Name = ("", "clock")
 _PROCESS: Name = ("", "process")
-_OF_PROCESS = {"getpid", "getppid", "gethostname", "attempt", "uuid4", "mkdtemp"}
-_CLOCK_DISTANCE_S = 30 * 24 * 3600
-_CLOCKS = {"time", "perf_counter", "monotonic", "process_time", "now", "utcnow", "default_timer"}
-_TIMES = {"time", "times", "timer", "clock", "elapsed", "duration", "seconds", "secs", "sec", "ms"}
-_TIMES |= {"ns", "dt", "latency", "speed", "throughput", "deadline", "timestamp"}
-_LOGGING = {"print", "pprint", "log", "logs", "logger", "logging", "warn", "warning", "echo"}
-_LOGGING |= {"write", "writer", "writerow", "stdout", "stderr", "console", "report", "plt", "plot"}
-_LOGGING |= {
-    "tqdm",
-    "trange",
-    "pbar",
-    "bar",
-    "progress",
-    "wandb",
-    "mlflow",
-    "tensorboard",
-    "scalar",
-}
-_LOGGING |= {"json", "csv", "track", "tracker", "neptune", "comet", "swanlab"}
-_NO_EFFECT = {"barrier", "synchronize", "empty_cache", "collect", "flush", "sleep", "mkdir"}
-_NO_EFFECT |= {"makedirs", "wait_for_everyone", "reset_peak_memory_stats", "set_postfix"}
-_NO_EFFECT |= {"set_sync_debug_mode"}
+
+# These functions of torch.distributed write into their first argument.
 _COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_object"}
-_TRAINING = {"train", "training", "step", "backward", "forward", "fit", "optimize"}
+# These functions of Python, NumPy and torch return a new object, which no library holds.
 _CREATORS = {
-    "list",
-    "dict",
-    "set",
-    "deque",
-    "defaultdict",
-    "OrderedDict",
-    "Counter",
-    "float",
-    "int",
+    *("list", "dict", "set", "deque", "defaultdict", "OrderedDict", "Counter", "float", "int"),
+    *("SimpleNamespace", "Namespace", "parse_args", "field", "tensor", "array", "clone"),
+    *("zeros", "ones", "empty", "full", "zeros_like", "ones_like", "empty_like"),
 }
-_CREATORS |= {"SimpleNamespace", "Namespace", "parse_args", "field", "tensor", "array", "clone"}
-_CREATORS |= {"zeros", "ones", "empty", "full", "zeros_like", "ones_like", "empty_like"}
+
+
+class Judge:
+    """Says which calls can change the training.  This base class finds none harmless."""
+
+    def is_harmless(self, call: ast.Call, scope: Scope) -> bool:
+        """Whether a call that is a statement of its own leaves the training as it is."""
+        return False
+
+    def has_effect(self, call: ast.Call, scope: Scope) -> bool:
+        """Whether a call changes the training, even if its result is only logged."""
+        return True
+
+    def is_logging_function(self, name: str) -> bool:
+        """Whether the script's function of this name only logs, whatever its body shows."""
+        return False
+
+    def is_for_logs(self, changed: ast.AST) -> bool:
+        """Whether a library only logs what the script writes into this object."""
+        return False
+
+    def is_handed_back(self, returned: ast.AST) -> bool:
+        """Whether a hook only returns what the library has given to it."""
+        return False
 
 
 class Influence:
-    """The flows of a whole program; ``instances``: names that hold objects of its classes."""
+    """The flows of a whole program.
 
-    def __init__(self, program: Program, instances: Collection[str] = ()) -> None:
-        self._program, self._instances = program, instances
-        self._to_loggers: dict[Name, set[Name]] = defaultdict(set)  # sources of their parameters
-        self._aliases: dict[Name, set[Name]] = defaultdict(set)  # variables assigned to a name
-        self._sharing = {scope.family for scope in program.scopes if _passes_self(scope)}
+    Args:
+        instances: the names that hold objects of the program's own classes.
+    """
+
+    def __init__(self, program: Program, judge: Judge, instances: Collection[str] = ()) -> None:
+        self._program = program
+        self._judge = judge
+        self._instances = instances
+
+        # The graph.  `_sources` has all that a name depends on, and `_logger_sources` the same for
+        # the parameters of logging functions.  `_assigned` has the opposite direction, for
+        # assignments only.  `_aliases` has the variables that are assigned to a name as a whole.
         self._sources: dict[Name, set[Name]] = defaultdict(set)
-        self._assigned: dict[Name, set[Name]] = defaultdict(set)  # what is computed from a name
+        self._logger_sources: dict[Name, set[Name]] = defaultdict(set)
+        self._assigned: dict[Name, set[Name]] = defaultdict(set)
+        self._aliases: dict[Name, set[Name]] = defaultdict(set)
+
+        # The classes that pass their instances on, and the functions that the program calls itself.
+        self._sharing_families = {scope.family for scope in program.scopes if _passes_self(scope)}
         self.called: set[Scope] = set()
+
+        # The place that is being read: its function, and the loops around it.
         self._loops: list[Name] = []
         for self._scope in program.scopes:
             self._block(self._scope.body, {(self._scope.key, "<runs>")})
+
+        # A library receives the result of a function that the program does not call itself.
         for scope in program.scopes:
-            if scope.name == "forward" or not (scope in self.called or is_logging(scope.name)):
+            is_called = scope in self.called or judge.is_logging_function(scope.name)
+            if scope.name == "forward" or not is_called:
                 self._sources[_EFFECT].add((scope.key, "<result>"))
+
         # What a logging function does with its arguments counts only if other code reads that.
-        self.relevant = _reachable([_EFFECT], self._sources, self._to_loggers)
-        self.relevant |= _reachable([_LOGGERS_EFFECT], self._sources)
-        self.timers = _reachable([_CLOCK], self._assigned)
-        self.of_process = _reachable([_PROCESS], self._assigned)  # such as the attempt's number
+        self.relevant = _reachable([_EFFECT], self._sources, self._logger_sources)
+        self.relevant |= _reachable([_EFFECT_IN_LOGGER], self._sources)
+
+        # What is computed from the clock, and from the process, as from the number of its attempt.
+        self.timers = _reachable([CLOCK], self._assigned)
+        self.of_process = _reachable([_PROCESS], self._assigned)
 
     def is_used(self, name: Name) -> bool:
-        """Whether the object in it is relevant, under this name or the one that it came from."""
+        """Whether the object in a variable is relevant, under this name or an earlier one."""
         return not self.relevant.isdisjoint({name, *self._aliases.get(name, ())})
 
-    def may_be_timed(self, name: Name) -> bool:
-        """Whether it depends on the clock, or on what other code calls a time."""
-        sources = _reachable([name], self._sources, self._to_loggers)
-        unbound = (one for one in sources if one not in self._program.bindings)
-        return _CLOCK in sources or any(names_time(one[1]) for one in unbound)
+    def sources_of(self, name: Name) -> set[Name]:
+        """The name and all that its value depends on, which may include :data:`CLOCK`."""
+        return _reachable([name], self._sources, self._logger_sources)
 
-    # ---- statements; ``control`` is what decides whether they run
+    # ---- Statements.  `control` has the names that decide whether they run.
 
     def _block(self, body: Iterable[ast.stmt], control: set[Name]) -> None:
         for node in body:
             if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign):
-                for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
-                    for target, value in paired(targets, node.value):
-                        self._assign(target, read := self._reads(value, control), control)
-                        for name in self._program.names(target, self._scope):
-                            self._aliases[name] |= read if isinstance(value, ast.Name) else set()
+                self._assignment(node, control)
             elif isinstance(node, ast.Expr):
                 self._discarded(node.value, control)
             elif isinstance(node, ast.If):
@@ -125,7 +136,7 @@ class Influence:
                     self._sources[loop] |= control
             elif isinstance(node, ast.Return):
                 self._sources[self._scope.key, "<runs>"] |= control
-                if node.value is not None and last_name(node.value) != "control":  # a callback's
+                if node.value is not None and not self._judge.is_handed_back(node.value):
                     self._sources[self._scope.key, "<result>"] |= self._reads(node.value, control)
                     self._sources[self._scope.key, "<result>"] |= control
             elif isinstance(node, ast.Raise):
@@ -133,8 +144,20 @@ class Influence:
             elif not isinstance(node, ast.FunctionDef | ast.ClassDef | ast.Assert):
                 self._compound(node, control)
 
+    def _assignment(
+        self, node: ast.Assign | ast.AnnAssign | ast.AugAssign, control: set[Name]
+    ) -> None:
+        for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
+            for target, value in paired(targets, node.value):
+                read = self._reads(value, control)
+                self._assign(target, read, control)
+                if isinstance(value, ast.Name):
+                    for name in self._program.names(target, self._scope):
+                        self._aliases[name] |= read
+
     def _loop(self, node: ast.For | ast.While, control: set[Name]) -> None:
-        self._loops.append(runs := (self._scope.key, f"<loop {node.lineno}>"))
+        runs = (self._scope.key, f"<loop {node.lineno}>")
+        self._loops.append(runs)
         read = self._reads(node.iter if isinstance(node, ast.For) else node.test, control)
         self._sources[runs] |= read | control
         if isinstance(node, ast.For):
@@ -159,20 +182,23 @@ class Influence:
         if isinstance(target, ast.Subscript):
             self._write_into(target, read | control | self._reads(target.slice, control))
             return
-        for name in self._program.names(target, self._scope):
+        names = self._program.names(target, self._scope)
+        for name in names:
             self._flow(target, name, read | control)
             for source in read:
                 self._assigned[source].add(name)
         if isinstance(target, ast.Attribute) and not is_self(target.value):
-            is_known = len(self._program.names(target, self._scope)) > 1
-            if not (is_known or self._is_own(container(target.value))):
+            # An attribute has a further name for each of the program's classes that sets it.
+            is_known = len(names) > 1
+            if not (is_known or is_created(self._program, container(target.value), self._scope)):
                 self._effect(read | control)
 
     def _write_into(self, target: ast.AST, read: set[Name], *, is_own: bool = False) -> None:
         changed = container(target)
         for name in self._program.names(changed, self._scope):
             self._flow(changed, name, read)
-        if not (is_own or self._is_own(changed) or last_name(changed) == "logs"):  # Trainer's
+        is_own = is_own or is_created(self._program, changed, self._scope)
+        if not (is_own or self._judge.is_for_logs(changed)):
             self._effect(read)
 
     def _flow(self, target: ast.AST, name: Name, read: set[Name]) -> None:
@@ -181,8 +207,8 @@ class Influence:
         self._sources[name] |= read if stays else read | {self._receivers}
 
     def _effect(self, read: set[Name]) -> None:
-        effect = _LOGGERS_EFFECT if is_logging(self._scope.name) else _EFFECT
-        self._sources[effect] |= read | {self._receivers}
+        in_logger = self._judge.is_logging_function(self._scope.name)
+        self._sources[_EFFECT_IN_LOGGER if in_logger else _EFFECT] |= read | {self._receivers}
 
     @property
     def _receivers(self) -> Name:
@@ -190,26 +216,25 @@ class Influence:
         return self._scope.key, "<self>"
 
     def _discarded(self, node: ast.expr, control: set[Name]) -> None:
-        """An expression that is there for its effect."""
+        """Add an expression whose value is not used, so that it is there for its effect."""
+        read = self._reads(node, control) | control
         if not isinstance(node, ast.Call):
-            self._reads(node, control)
             return
-        name, read = last_name(node.func), self._reads(node, control) | control
+        name = last_name(node.func)
         callees = self._program.callees(node.func, self._scope)
-        in_thread = name == "submit" and node.args  # an executor calls its first argument
-        harmless = name in _NO_EFFECT or self._logs(node.args[0] if in_thread else node.func)
+        harmless = self._judge.is_harmless(node, self._scope)
         if mutates(name) and isinstance(node.func, ast.Attribute):
             is_method = bool(callees) and last_name(container(node.func.value)) in self._instances
             self._write_into(node.func.value, read, is_own=harmless or is_method)
         elif name in _COLLECTIVES and node.args and not harmless:
             self._write_into(node.args[0], read)
-        elif not (harmless or callees or is_logging(self._scope.name)):
+        elif not (harmless or callees or self._judge.is_logging_function(self._scope.name)):
             self._effect(read)
 
-    # ---- expressions
+    # ---- Expressions
 
     def _reads(self, node: ast.AST | None, control: set[Name]) -> set[Name]:
-        """What the value of ``node`` is computed from."""
+        """The names that the value of ``node`` is computed from."""
         if node is None or isinstance(node, ast.Constant):
             counts_restarts = getattr(node, "value", None) == "TORCHELASTIC_RESTART_COUNT"
             return {_PROCESS} if counts_restarts else set()
@@ -219,14 +244,15 @@ class Influence:
         if isinstance(node, ast.Call):
             return self._call(node, control)
         if isinstance(node, ast.Lambda) and mutates(last_name(getattr(node.body, "func", None))):
-            self._discarded(node.body, control)  # a hook that records something
+            # This is a hook that records something.
+            self._discarded(node.body, control)
             return set()
         for child in ast.iter_child_nodes(node):
             read |= self._reads(child, control)
         if isinstance(node, ast.Attribute):
             getters = self._program.callees(node, self._scope, getters=True)
             self.called.update(getters)
-            read.update((one.key, "<result>") for one in getters)
+            read.update((getter.key, "<result>") for getter in getters)
         elif isinstance(node, ast.NamedExpr):
             self._assign(node.target, read, control)
         elif isinstance(node, ast.Yield | ast.YieldFrom):
@@ -234,88 +260,77 @@ class Influence:
         return read
 
     def _call(self, node: ast.Call, control: set[Name]) -> set[Name]:
-        name, receiver = last_name(node.func), self._reads(node.func, control)
+        name = last_name(node.func)
+        receiver = self._reads(node.func, control)
         given: dict[int | str | None, set[Name]] = {
-            **{number: self._reads(one, control) for number, one in enumerate(node.args)},
-            **{one.arg: self._reads(one.value, control) for one in node.keywords},
+            **{number: self._reads(value, control) for number, value in enumerate(node.args)},
+            **{keyword.arg: self._reads(keyword.value, control) for keyword in node.keywords},
         }
         read = receiver.union(*given.values(), self._reads(named_attribute(node), control))
-        callees = self._program.callees(node.func, self._scope)
-        inherited = any(last_name(part) == "super" for part in chain(node.func))
-        for callee in callees:
-            if not inherited:
+        is_inherited = any(last_name(part) == "super" for part in chain(node.func))
+        for callee in self._program.callees(node.func, self._scope):
+            if not is_inherited:
                 self.called.add(callee)
             read.add((callee.key, "<result>"))
-            self._pass(given, callee, self._to_loggers if is_logging(name) else self._sources)
-            if not is_logging(name):
-                shares = callee.family in self._sharing or not callee.is_method
-                self._sources[callee.key, "<runs>"] |= control | receiver if shares else control
-                self._sources[callee.key, "<self>"] |= receiver | {self._receivers}
-        trains = name == "step" or (not callees and words(name) & _TRAINING)
-        if name == "backward" or (trains and not self._logs(node.func)):
+            if self._judge.is_logging_function(name):
+                _pass(given, callee, self._logger_sources)
+                continue
+            _pass(given, callee, self._sources)
+            shares = callee.family in self._sharing_families or not callee.is_method
+            self._sources[callee.key, "<runs>"] |= control | receiver if shares else control
+            self._sources[callee.key, "<self>"] |= receiver | {self._receivers}
+        if self._judge.has_effect(node, self._scope):
             self._effect(read | control)
-        read.update([_PROCESS] * (name in _OF_PROCESS))
-        return read | {_CLOCK} if name.removesuffix("_ns") in _CLOCKS else read
+        if name in Rules.PROCESS_CALLS:
+            read.add(_PROCESS)
+        if name.removesuffix("_ns") in Rules.CLOCK_CALLS:
+            read.add(CLOCK)
+        return read
 
-    def _pass(
-        self, given: dict[int | str | None, set[Name]], callee: Scope, edges: dict[Name, set[Name]]
-    ) -> None:
-        parameters = [one for one in callee.parameters if one not in ("self", "cls")]
-        for place, read in given.items():
-            if isinstance(place, int):
-                receiving = parameters[place : place + 1] or parameters
-            else:
-                receiving = [place] if place in parameters else parameters
-            for parameter in receiving:
-                edges[callee.key, parameter] |= read
 
-    def _logs(self, function: ast.expr) -> bool:
-        """Whether it is a logging function, or a method of a logger, a file or a progress bar."""
-        for part in chain(function):
-            values = self._program.values(part, self._scope)
-            made_by = [last_name(v.func) for v in values if isinstance(v, ast.Call)]
-            if "open" in made_by or any(map(is_logging, (last_name(part), *made_by))):
-                return True
-        return False
+def is_created(program: Program, node: ast.AST, scope: Scope) -> bool:
+    """Whether the program creates the object in ``node``, so that no library sees a write to it."""
 
-    def _is_own(self, node: ast.AST) -> bool:
-        """Whether the code creates this value, so that no library sees a write into it."""
-        values = self._program.values(node, self._scope)
-        test = any if isinstance(node, ast.Attribute) else all
-        return bool(values) and test(map(self._creates, values))
-
-    def _creates(self, value: ast.expr | None) -> bool:
+    def creates(value: ast.expr | None) -> bool:
         if not isinstance(value, ast.Call):
             return not isinstance(value, ast.Name | ast.Attribute | ast.Subscript | None)
         called = map(last_name, chain(value))
-        return any(name in _CREATORS or self._program.family(name) for name in called)
+        return any(name in _CREATORS or program.family(name) for name in called)
+
+    values = program.values(node, scope)
+    test = any if isinstance(node, ast.Attribute) else all
+    return bool(values) and test(map(creates, values))
 
 
-def is_logging(name: str) -> bool:
-    """Whether ``name`` suggests a print, a log or a tracker."""
-    return not _LOGGING.isdisjoint(words(name))
-
-
-def names_time(name: str) -> bool:
-    """Whether ``name`` suggests a time or a speed."""
-    return not _TIMES.isdisjoint(words(name))
-
-
-def is_near_now(seconds: float) -> bool:
-    """Whether a number may be the result of ``time.time()``."""
-    return abs(seconds - time.time()) < _CLOCK_DISTANCE_S
+def _pass(
+    given: dict[int | str | None, set[Name]], callee: Scope, edges: dict[Name, set[Name]]
+) -> None:
+    """Add the flows from a call's arguments, by position or keyword, to the callee's parameters."""
+    parameters = [name for name in callee.parameters if name not in ("self", "cls")]
+    for place, read in given.items():
+        if isinstance(place, int):
+            receiving = parameters[place : place + 1] or parameters
+        else:
+            receiving = [place] if place in parameters else parameters
+        for parameter in receiving:
+            edges[callee.key, parameter] |= read
 
 
 def _passes_self(scope: Scope) -> bool:
-    """Whether it uses ``self`` other than for an attribute."""
+    """Whether a function uses ``self`` other than for an attribute."""
     holders = [node.value for node in scope.nodes if isinstance(node, ast.Attribute)]
     return sum(map(is_self, scope.nodes)) > sum(map(is_self, holders))
 
 
 def _reachable(starts: list[Name], *graphs: Mapping[Name, set[Name]]) -> set[Name]:
-    found, pending = set(starts), list(starts)
+    reached = set(starts)
+    pending = list(starts)
     for name in pending:
         for edges in graphs:
-            pending += (new := edges.get(name, set()) - found)
-            found |= new
-    return found
+            new_names = edges.get(name, set()) - reached
+            pending += new_names
+            reached |= new_names
+    return reached
+
+
+__getattr__ = moved_names(__name__)

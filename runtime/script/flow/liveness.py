@@ -15,14 +15,11 @@ from ftrain.runtime.script.flow.program import (
     mutates,
     named_attribute,
     paired,
-    words,
 )
+from ftrain.runtime.script.guesses import Guesses, words
 from ftrain.runtime.script.syntax import last_name
 
-_RESETS = {"clear", "zero_", "fill_", "fill", "copy_", "seed", "manual_seed", "reset"}
-_RESETS |= {"normal_", "uniform_", "set_state", "setstate", "load_state_dict"}
 _FILLS_FIRST_ARGUMENT = {"all_gather_into_tensor", "reduce_scatter_tensor", "all_to_all_single"}
-_NO_SETTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx", "rank", "master", "main"}
 
 
 @dataclass
@@ -228,7 +225,11 @@ class Liveness:
         for output in outputs:
             self._set(output, scope, seen)
         methods = [one for one in self._program.callees(function, scope) if one.is_method]
-        if isinstance(function, ast.Attribute) and name in _RESETS and not methods:
+        if (
+            isinstance(function, ast.Attribute)
+            and name in Guesses.RESETTING_METHODS
+            and not methods
+        ):
             self._set(function.value, scope, seen)
         self._read(function, scope, seen)
         seen.then(unordered([self.of_function(one) for one in methods]))
@@ -262,4 +263,7 @@ def _is_setting(test: ast.expr) -> bool:
         return constant and (_compares_with_none(test) or _is_setting(test.left))
     if isinstance(test, ast.Call):
         return last_name(test.func) in ("hasattr", "getattr", "isinstance")
-    return isinstance(test, ast.Name | ast.Attribute) and not words(last_name(test)) & _NO_SETTING
+    return (
+        isinstance(test, ast.Name | ast.Attribute)
+        and not words(last_name(test)) & Guesses.CHANGING_CONDITIONS
+    )

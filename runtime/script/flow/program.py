@@ -7,7 +7,6 @@ Nothing is known of types.  ``self.x`` is the attribute of that class and its re
 from __future__ import annotations
 
 import ast
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -27,7 +26,6 @@ MUTATORS = frozenset(
     | {"pop", "popleft", "clear", "sort", "reverse", "rotate", "fill"}
 )
 _LITERALS = (ast.Dict, ast.List, ast.Set, ast.DictComp, ast.ListComp, ast.SetComp)
-_WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
 
 @dataclass(eq=False)
@@ -119,6 +117,19 @@ class Program:
     def values(self, node: ast.AST, scope: Scope) -> list[ast.expr | None]:
         """All that is assigned to a variable or an attribute."""
         return [value for name in self.names(node, scope) for value in self.bindings.get(name, ())]
+
+    def mentioned_in(self, family: str, methods: Iterable[str]) -> set[str]:
+        """The names and strings in these methods of a family, and in its methods that they name."""
+        mentioned: set[str] = set()
+        pending = list(methods)
+        for method in pending:
+            scopes = (scope for scope in self.functions.get(method, ()) if scope.family == family)
+            for node in (node for scope in scopes for node in scope.nodes):
+                text = node.value if isinstance(node, ast.Constant) else last_name(node)
+                if isinstance(text, str) and text not in mentioned:
+                    mentioned.add(text)
+                    pending.append(text)
+        return mentioned
 
     def _module(self, node: ast.AST, scope: Scope) -> str:
         """The known module that a variable stands for, or ""."""
@@ -266,11 +277,6 @@ def container(node: ast.AST) -> ast.AST:
 def mutates(method: str) -> bool:
     """Whether a container's or a tensor's method of this name changes it."""
     return method in MUTATORS or (method.endswith("_") and not method.endswith("__"))
-
-
-def words(name: str) -> set[str]:
-    """The words of an identifier, in lower case."""
-    return {word.lower() for word in _WORDS.findall(name)}
 
 
 __getattr__ = moved_names(__name__)

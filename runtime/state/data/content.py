@@ -27,6 +27,8 @@ import torch
 import xxhash
 from torch.utils.data import Dataset, IterableDataset
 
+from ftrain.runtime.script.guesses import Rules
+
 _BYTES_MAX = 10**9  # of arrays and text, of tables, and of files, each
 _VALUES_MAX = 500_000  # Python objects
 _NUMBERS_PER_VALUE = 16  # a list of numbers is read so much faster
@@ -36,42 +38,6 @@ _DEPTH_MAX = 32
 _PATH_CHARACTERS_MAX = 1024
 _SETTING_ENTRIES_MAX = 4  # as in a shape, or a mean for each color
 _NUMBERS = frozenset({int, float, bool, complex, type(None)})
-
-
-def _words(words: str) -> re.Pattern[str]:
-    """A pattern for whole words of a name: ``log`` is in ``log_dir``, but not in ``dialogs``."""
-    return re.compile(rf"(?<![a-z])({words.replace(' ', '|')})(?![a-z])", re.IGNORECASE)
-
-
-# Names of attributes.  The first two apply only to single values, never to arrays or lists.
-_OF_THE_PROCESS = _words(
-    "rank world replicas? workers? procs? process(es)? pid distributed device epochs? "
-    "count(er)? calls (start|end|load)_time ^_*time$ timestamp elapsed fingerprint host(name)? shm"
-)
-_WRITTEN = _words(
-    "out(put)?s?(dir|file)? log(s|ging|dir|file)? save(dir)? checkpoints? ckpts? results? runs? "
-    "exp(eriment)?s? cache te?mp(dir)? work(ing)?(dir)? cwd wandb mlruns tensorboard"
-)
-_PLACE = _words(r"\w*dirs? director(y|ies) folders? \w*paths? root files? filenames? pattern glob")
-_OF_THE_DATA = _words(
-    r"^_*(base_|file_?)?(dir|directory|folder|path|file|filename|pattern|glob)$ root source src "
-    r"data\w* train\w* val(id\w*)? test "
-    "im(ag)?es? imgs? audio videos? frames? masks? labels? ann(otation)?s? shards? corpus inputs?"
-)
-_SETTINGS = _words("^_*(args|config|cfg|conf|opts?|options|hparams|settings)$")
-_ADDRESS = _words("ur[li]s?")
-# Names of classes that hold no samples.
-_TOOL = re.compile(
-    r"(torch\.(dtype|device)|random\.\w+|numpy\.(random|dtypes)\..*|logging\..*|_thread\..*|re\..*"
-    r"|torch\.\S*(Generator|ProcessGroup)|tiktoken\..*|.*Tokenizer(Fast)?|.*Processor)$"
-)
-_DATA_FILE = re.compile(
-    r"\.(jpe?g|png|bmp|gif|webp|tiff?|dcm|nii|wav|flac|mp[34]|ogg|avi|mkv|webm|np[yz]|pth?|bin|pkl"
-    r"|safetensors|txt|[ct]sv|jsonl?|xml|parquet|arrow|h5|hdf5|tar|gz|zst|zip)\Z",
-    re.IGNORECASE,
-)
-_ABSOLUTE = re.compile(r"/[^/\s]+/.+\Z")
-_NO_DATA = re.compile(r"^\.|^__pycache__$|\.(log|lock|pyc)$|^cache-.*\.arrow$|tfevents")
 _UNFOUND = "the files that the dataset names, which were not found here"
 
 
@@ -300,18 +266,18 @@ class _Reader:
         for name, value in sorted(attributes.items()):
             kind = type(value)
             is_text = issubclass(kind, str | PurePath)
-            if is_record and not (is_text and _PLACE.search(name)):
+            if is_record and not (is_text and Rules.PLACE_ATTRIBUTE.search(name)):
                 self._put(name)
                 self.add(value)
             elif is_text:
                 self._text_field(name, value)
             elif kind in _NUMBERS or issubclass(kind, np.generic):
-                if value is not None and not _OF_THE_PROCESS.search(name):
+                if value is not None and not Rules.PROCESS_ATTRIBUTE.search(name):
                     self._put(name)
                     self.add(value)
-            elif _SETTINGS.search(name):
+            elif Rules.SETTINGS_ATTRIBUTE.search(name):
                 self._settings(value)
-            elif name.endswith("cache"):  # it fills as samples are read
+            elif Rules.CACHE_ATTRIBUTE.search(name):  # it fills as samples are read
                 if kind not in (dict, list) or value:
                     self._leave_out(f"the dataset's attribute {name}")
             elif not _is_tool(value, hasattr(kind, "__getitem__")):
@@ -323,14 +289,18 @@ class _Reader:
         the names, not the file system, decide whether that is read."""
         is_string = issubclass(type(value), str)
         text = str.__str__(value) if is_string else PurePath.__str__(value)
-        is_place = not is_string or _PLACE.search(name) or _ABSOLUTE.match(text)
-        is_data = _OF_THE_DATA.search(name) or _DATA_FILE.search(text[-12:])
-        if text.endswith(".log") or (_OF_THE_PROCESS.search(name) and not is_place):
+        is_place = (
+            not is_string or Rules.PLACE_ATTRIBUTE.search(name) or Rules.ABSOLUTE_PATH.match(text)
+        )
+        is_data = Rules.DATA_ATTRIBUTE.search(name) or Rules.DATA_FILE.search(text[-12:])
+        if Rules.LOG_FILE.search(text[-4:]) or (
+            Rules.PROCESS_ATTRIBUTE.search(name) and not is_place
+        ):
             return
-        if _WRITTEN.search(name):
-            if is_data and "log" not in name:  # as in cache_file="tokens.npy"
+        if Rules.WRITTEN_PLACE.search(name):
+            if is_data and not Rules.LOG_ATTRIBUTE.search(name):  # as in cache_file="tokens.npy"
                 self._leave_out(f"what the dataset's attribute {name} names")
-        elif _ADDRESS.search(name) or _is_url(text):
+        elif Rules.URL_ATTRIBUTE.search(name) or _is_url(text):
             self._leave_out(f"the data at the address in the dataset's attribute {name}")
         elif is_place and not is_data:
             self._leave_out(f"what the dataset's attribute {name} names")
@@ -365,7 +335,7 @@ class _Reader:
         entries = dict(dict.items(settings)) if is_dict else _attributes(settings)
         for name in sorted(name for name in entries if type(name) is str):
             value = entries[name]
-            if _OF_THE_DATA.search(name) and issubclass(type(value), str | PurePath):
+            if Rules.DATA_ATTRIBUTE.search(name) and issubclass(type(value), str | PurePath):
                 self._text_field(name, value)
 
     def _table(self, table: Any, indices: Any) -> None:
@@ -396,7 +366,7 @@ class _Reader:
                     self._path(file, "")
 
     def _string(self, text: str, name: str) -> None:
-        if name and _ADDRESS.search(name):
+        if name and Rules.URL_ATTRIBUTE.search(name):
             self._leave_out(f"the data at the addresses in the dataset's attribute {name}")
         if len(text) > _PATH_CHARACTERS_MAX:
             self._sources += 1
@@ -404,7 +374,7 @@ class _Reader:
                 for start in range(0, len(text), _PIECE_BYTES):
                     self._check_time()
                     self._put(text[start : start + _PIECE_BYTES])
-        elif _may_be_path(text) or (name and _PLACE.search(name)):
+        elif _may_be_path(text) or (name and Rules.PLACE_ATTRIBUTE.search(name)):
             self._path(text, name)
         else:
             self._put(text)
@@ -413,7 +383,7 @@ class _Reader:
         """Add what ``path`` names, or the text itself if it names nothing."""
         self._check_time()
         place = os.path.expanduser(path) if path.startswith("~/") else path
-        is_named_so = _PLACE.search(name)
+        is_named_so = Rules.PLACE_ATTRIBUTE.search(name)
         if len(self._sizes) > _FILES_MAX or os.path.isfile(place):
             self._file(place)
         elif os.path.isdir(place):
@@ -421,7 +391,7 @@ class _Reader:
         elif is_named_so and "*" in path and (matches := sorted(glob.glob(place))):
             for match in matches:
                 self._path(match, name)
-        elif is_named_so or (_DATA_FILE.search(path) and len(path.split()) == 1):
+        elif is_named_so or (Rules.DATA_FILE.search(path) and len(path.split()) == 1):
             self._put(os.path.basename(path) if os.path.isabs(path) else path)
             self._leave_out("the files at the dataset's URLs" if _is_url(path) else _UNFOUND)
         else:
@@ -450,7 +420,7 @@ class _Reader:
                 if entry.is_file():
                     self._put(relative)
                     self._file(entry.path)
-                elif entry.is_dir() and not _WRITTEN.match(entry.name):
+                elif entry.is_dir() and not Rules.WRITTEN_PLACE.match(entry.name):
                     pending.append(relative)
                 else:
                     self._leave_out(f"the files in {entry.path}")
@@ -460,7 +430,7 @@ class _Reader:
         with os.scandir(folder) as found:
             for entry in found:
                 self._check_time()
-                if not _NO_DATA.search(entry.name):
+                if not Rules.NO_DATA_FILE.search(entry.name):
                     entries.append(entry)
                 if len(entries) > _FILES_MAX:
                     raise _NoDigestError(f"the dataset's files (more than {_FILES_MAX:,})")
@@ -595,7 +565,9 @@ def _is_a(kind: type, module: str, name: str) -> bool:
 
 def _is_tool(value: Any, is_dataset: bool) -> bool:
     kind = type(value)
-    if issubclass(kind, torch.nn.Module) or _TOOL.match(f"{kind.__module__}.{kind.__name__}"):
+    if issubclass(kind, torch.nn.Module) or Rules.TOOL_CLASS.match(
+        f"{kind.__module__}.{kind.__name__}"
+    ):
         return True
     return callable(value) and not is_dataset and not hasattr(kind, "close")  # as a database has
 
@@ -621,7 +593,9 @@ def _is_url(value: Any) -> bool:
 
 
 def _may_be_path(text: str) -> bool:
-    return bool(("." in text and _DATA_FILE.search(text[-12:])) or _ABSOLUTE.match(text))
+    return bool(
+        ("." in text and Rules.DATA_FILE.search(text[-12:])) or Rules.ABSOLUTE_PATH.match(text)
+    )
 
 
 def _encoded(numbers: Any) -> bytes:

@@ -7,7 +7,6 @@ samples, and a digest of a few entries of the tensors, arrays, lists and tables 
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from pathlib import PurePath
@@ -18,6 +17,7 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.state.data.parts import DataParts
 
 _ENTRIES = 16  # that are read of each container
@@ -25,13 +25,6 @@ _DEPTH_MAX = 8
 _VALUES_MAX = 2000  # in all
 _ARRAYS_MAX = 32  # each may be a mapped file on a network file system
 _SOURCES_MAX, _FILES_MAX, _FILE_BYTES, _PATH_CHARACTERS_MAX = 64, 8, 1024, 1024
-_FILE = re.compile(r"^\S.*\.(?!log$)\w{1,8}$")
-# Attributes that may differ between two starts on the same data.
-_OF_THE_PROCESS = re.compile(
-    r"rank|world|replica|worker|proc|distributed|device|epoch|cache|count|calls|time|pid|log|"
-    r"fingerprint|state|(^|_)shm(_|$)|_info$|^_format",
-    re.IGNORECASE,
-)
 
 
 def summarize(data: Any) -> dict[str, Any]:
@@ -91,7 +84,7 @@ def _entries(holder: Any, index: int, depth: int) -> tuple[list[Any], bool]:
         columns = list(islice(value.values(), _ENTRIES)) if type(value) is dict else [value]
         if type(value) is tuple and len(value) != size:  # as in TensorDataset
             columns = list(value[:_ENTRIES])
-        for column in () if _OF_THE_PROCESS.search(name) else columns:
+        for column in () if Rules.PROCESS_ATTRIBUTE_IN_SUMMARY.search(name) else columns:
             if _holds_samples(column, 1) and size_of(column) == size:
                 entries, is_known = _entries(column, index, depth + 1)
                 found += entries if is_known else ()
@@ -113,7 +106,7 @@ def _sources(owner: Any, prefix: str, depth: int) -> Iterator[tuple[str, Any]]:
         yield f"{prefix}rows", _rows(owner)
         return
     for name, value in sorted(getattr(owner, "__dict__", {}).items()):
-        if _OF_THE_PROCESS.search(name):
+        if Rules.PROCESS_ATTRIBUTE_IN_SUMMARY.search(name):
             continue
         if isinstance(value, Dataset) or _from_hugging_face(value):
             yield from _sources(value, f"{prefix}{name}.", depth + 1) if depth < _DEPTH_MAX else ()
@@ -224,7 +217,11 @@ class _SourceSampler(_Sampler):
         yield from super().values(value, depth)
 
     def _file(self, path: str) -> bytes:
-        if self._files_left <= 0 or len(path) > _PATH_CHARACTERS_MAX or not _FILE.search(path):
+        if (
+            self._files_left <= 0
+            or len(path) > _PATH_CHARACTERS_MAX
+            or not Rules.FILE_IN_SUMMARY.search(path)
+        ):
             return b""
         self._files_left -= 1
         try:

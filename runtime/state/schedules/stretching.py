@@ -9,21 +9,18 @@ from __future__ import annotations
 
 import itertools
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.state.resize.ratios import SizeChange, distance
 from ftrain.runtime.state.schedules.curves import Curve, Schedule
 
 Path = tuple[Any, ...]
 _Numbers = dict[Path, float]
 
-_COUNTS_STEPS = re.compile(r"step|iter|epoch|update|warm|milestone|total_size|^T_(max|0|i|cur)$")
-_NOT_A_COUNT = re.compile(r"(^|_)(lrs?|rate|factor|ratio|mult|gamma|bad_epochs)$|^lr_(init|end)")
-_NAMES_END = re.compile(r"^T_max$|(total|training|max)_(num_)?steps$")
 _POSITIONS = ("last_epoch", "last_batch_iteration")
 _PROGRESS = (*_POSITIONS, "_step_count", "T_cur")  # also where it is back at its initial value
 _ARGUMENTS = "arguments"  # the first part of the path of a number that is in no ``state_dict``
@@ -138,11 +135,11 @@ def _name(path: Path) -> str:
 
 
 def _is_rate(path: Path) -> bool:
-    return bool(_NOT_A_COUNT.search(_name(path)))
+    return bool(Rules.SCHEDULE_RATE.search(_name(path)))
 
 
 def _counts_steps(path: Path) -> bool:
-    return bool(_COUNTS_STEPS.search(_name(path))) and not _is_rate(path)
+    return bool(Rules.SCHEDULE_LENGTH.search(_name(path))) and not _is_rate(path)
 
 
 def _decay_lengths(before: _Numbers, after: _Numbers) -> dict[Path, tuple[float, float]]:
@@ -211,7 +208,7 @@ def _fixed_end(
         return ""  # unknown, or it counts epochs
     needed = resize.stretch * (resize.growth if schedule.per_process else 1)
     for path, (length, _) in lengths.items():
-        is_ahead = _NAMES_END.search(_name(path)) and length > position
+        is_ahead = Rules.SCHEDULE_END.search(_name(path)) and length > position
         if is_ahead and not resize.explains(length, length, needed):
             return _name(path)
     return ""

@@ -212,6 +212,64 @@ def test_a_value_in_a_call_that_is_named_like_logging_counts(launch):
         launch("--samples=2", edit=both)
 
 
+def with_statements(*lines):
+    """An edit that adds these lines to the loop.  A library clamps the weights for them."""
+    library = (
+        "import functools, types\n"
+        "clamp = functools.partial(torch.Tensor.clamp_, model.out.weight.data, None)\n"
+        "progress = types.SimpleNamespace(report=clamp)\n"
+        "def track_weights(most):\n"
+        "    clamp(most)\n"
+        "def show(number):\n"
+        "    text = f'{number:.1f}'.strip()\n"
+        "    print(text)\n"
+        "    return text\n"
+        "class Meter:\n"
+        "    def update(self, value):\n"
+        "        self.newest = value\n"
+        "meter, history, started = Meter(), [], time.perf_counter()\n"
+    )
+    added = "".join(f"    {line}\n" for line in lines)
+    script = SCRIPT.replace("    trained.append", added + "    trained.append")
+    return SCRIPT, script.replace("began, host, first", library + "began, host, first")
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("most = args.flops / 10", "progress.report(most)"),
+        ("most = args.flops / 10", "track_weights(most)"),
+        ("if step % args.flops == 0:", "    progress.report(0.1)"),
+        ("clamped = clamp(args.flops / 10)", "print(clamped)"),
+        ("norm = nn.utils.clip_grad_norm_(model.parameters(), args.flops)", "print(norm)"),
+    ],
+    ids=["object", "function", "condition", "logged result", "logged norm"],
+)
+def test_a_value_counts_unless_its_calls_are_known_to_be_harmless(launch, lines):
+    edit = with_statements(*lines)
+    first = launch(edit=edit)[1]
+    assert launch(edit=edit) == ([], first)
+    with pytest.raises(ftrain.StateError, match=r"args\.flops is 2, and was 1"):
+        launch("--flops=2", edit=edit)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("text = show(args.flops * (time.perf_counter() - started))",),
+        ("rate = round(loss.float().mean().item() * args.flops, 2)", "history.append(rate)"),
+        ("mean = torch.stack([loss]).mean() / args.flops", "meter.update(mean)", "show(mean)"),
+        ("if step % args.flops == 0:", "    torch.cpu.synchronize()", "    time.sleep(0)"),
+        ("size = 2 * args.flops", "torch.save(size, 'size.pt')"),
+    ],
+    ids=["function", "list", "meter", "waiting", "saver"],
+)
+def test_a_value_that_reaches_only_known_loggers_does_not_count(launch, lines):
+    edit = with_statements(*lines)
+    first = launch(edit=edit)[1]
+    assert launch("--flops=2", edit=edit) == ([], first)
+
+
 def test_a_run_without_a_description_is_compared_by_its_hyperparameters(launch, monkeypatch):
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(comparison, "describe_set_up", lambda *_, **__: {})

@@ -17,7 +17,7 @@ from ftrain.runtime.extensions.experiment.rules import Verdict, decide
 from ftrain.runtime.extensions.experiment.set_up import describe_set_up
 from ftrain.runtime.integrations import trainer_settings
 from ftrain.runtime.integrations.huggingface import HuggingFaceAdapter
-from ftrain.runtime.script.guesses import ORIGIN, is_harmless
+from ftrain.runtime.script.guesses import Rules, is_harmless
 
 pytestmark = pytest.mark.slow  # the imports
 
@@ -200,7 +200,7 @@ def test_each_field_of_a_lora_config_differs_or_is_listed():
     found = verdicts_by_field(model, config)
     fields = {one.name for one in dataclasses.fields(config)}
     kept = {name for name in fields if found[name][1] is Verdict.OWN}
-    assert kept == (fields & ORIGIN) | {"inference_mode"}
+    assert kept == (fields & Rules.MODEL_ORIGIN) | {"inference_mode"}
     resumed = {name for name in fields - kept if found[name][0] is Verdict.OWN}
     assert resumed == {
         *("lora_dropout", "init_lora_weights", "task_type", "runtime_config"),

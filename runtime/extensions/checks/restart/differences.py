@@ -20,6 +20,7 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.monitoring.fingerprints import StateSample
 from ftrain.runtime.extensions.checks.restart.digests import SnapshotSampler
+from ftrain.runtime.script.guesses import Guesses
 from ftrain.runtime.state.loading.resume_notes import BUFFER
 from ftrain.runtime.state.tensors.fp8 import is_pickle
 
@@ -28,11 +29,6 @@ _ONE_TENSOR_ELEMENTS_MIN = 4
 _BIAS_DEVIATIONS = 4.5  # of a sign test
 _LEAVES_MAX = 50_000
 _COUNTER_MAX = 10**9  # larger integers are probably timestamps
-_MEASUREMENT = re.compile(
-    r"time|clock|elapsed|duration|second|speed|throughput|latency|memory|rss|per_"
-    r"|(?<![a-z])(t|dt|s|ms|us|ns|sec|secs|mem|pid|wall|eta)(?![a-z])",
-    re.IGNORECASE,
-)
 
 _UNSAVED = "save values that carry over between steps with ftrain.keep()"
 _STATE_DICT = "check that its state_dict() and load_state_dict() cover all that changes in it"
@@ -194,7 +190,7 @@ def small_differences(
             if is_pickle(value):  # it shows only through its effect on training
                 continue
             certain = "groups" in keys or _is_counter_or_tensor(value)
-            if (certain and not _MEASUREMENT.search(path)) and _is_far(
+            if (certain and not Guesses.MEASUREMENT.search(path)) and _is_far(
                 start[path], value, new.get(path), tolerance
             ):
                 name = path if prefix == "session.state" else _without_brackets(path)

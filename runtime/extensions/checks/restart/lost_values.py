@@ -35,9 +35,10 @@ from ftrain.runtime.extensions.checks.unsaved.library_objects import (
 )
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
-from ftrain.runtime.script.flow.influence import is_near_now, names_time
+from ftrain.runtime.script.flow.by_name import names_time
 from ftrain.runtime.script.flow.program import Name
-from ftrain.runtime.script.functions import closure_scope
+from ftrain.runtime.script.functions import closure_cells, closure_scope, module_of_function
+from ftrain.runtime.script.guesses import Guesses, is_near_now
 from ftrain.runtime.script.look import Key, is_plain, own_classes
 from ftrain.runtime.script.objects import attributes, is_atom, items, module_of, source_of
 from ftrain.runtime.state.loading.resume_notes import Note, Severity
@@ -382,7 +383,7 @@ class Suspects:
         if name in influence.timers and not entry.item and not now.holds & ~_SCALARS:
             return True
         return _is_time_of_day(entry.value) or (
-            _is_timer(entry, now) and influence.may_be_timed(name)
+            _is_timer(entry, now) and self._script.may_be_timed(name)
         )
 
     def _is_only_logged(self, key: Key, name: Name | None) -> bool:
@@ -465,14 +466,14 @@ class Suspects:
         if (owner := self._look.owners.get(key[0])) is None:
             return str(key[0])
         if type(owner.value) is FunctionType:
-            return str(owner.value.__globals__.get("__name__"))
+            return module_of_function(owner.value)
         return module_of(owner.value if is_code(owner) else type(owner.value))
 
     def _finding(self, key: Key) -> Finding:
         (home, name), value = key, self._look.values.get(key)
         if (owner := self._look.owners.get(home)) is None:
             return Finding(name, value, home, elsewhere=home in self._taken.modules)
-        if type(function := owner.value) is FunctionType and name in function.__code__.co_freevars:
+        if type(function := owner.value) is FunctionType and name in closure_cells(function):
             return Finding(name, value, closure_scope(function), elsewhere=True)
         return Finding(name, value, "", owner, is_new=key not in self._look.values)
 
@@ -502,7 +503,7 @@ def _if_rebuilt(entry: Entry, if_written: Severity | None) -> Severity | None:
     initial = entry.value
     if initial is None or if_written is None:  # it is built on first use
         return None
-    if is_atom(initial) and "cache" in _last_name(entry).lower():  # such as a table's length
+    if is_atom(initial) and Guesses.CACHE.search(_last_name(entry)):
         return None
     fills_itself = issubclass(type(initial), bool | dict | torch.nn.Module)
     return Severity.POSSIBLE if fills_itself else if_written

@@ -6,8 +6,6 @@ settings.  Only a sample of its tensors is saved, to check that.
 
 from __future__ import annotations
 
-import re
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -30,6 +28,7 @@ from ftrain.runtime.extensions.checks.unsaved.storable import (
     holds_arrays,
     rebuilt,
 )
+from ftrain.runtime.script.guesses import Rules, is_near_now
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import module_of
 from ftrain.runtime.script.put_back import HeldValue
@@ -43,8 +42,6 @@ from ftrain.runtime.state.values.samples import sample_digest
 
 # Batches change their shapes, which is cheap only in the small state.
 _SMALL_BYTES_MAX = 128 * 1024 * 1024  # of all values
-_CLOCK = re.compile("time|clock|start|began|begin|last|deadline|t0", re.IGNORECASE)
-_CLOCK_DISTANCE_S = 30 * 24 * 3600
 _MISSING = object()
 
 
@@ -400,8 +397,8 @@ def _load_object(place: Place | None, saved: Any) -> bool:
 
 def _is_clock(place: Place) -> bool:
     """A time of day, as for a limit on the process's running time."""
-    is_now = type(place.value) is float and abs(place.value - time.time()) < _CLOCK_DISTANCE_S
-    return is_now and bool(_CLOCK.search(str(place.key)))
+    is_now = type(place.value) is float and is_near_now(place.value)
+    return is_now and bool(Rules.CLOCK_ATTRIBUTE.search(str(place.key)))
 
 
 def _was_deleted(place: Place) -> bool:

@@ -6,7 +6,6 @@ training.  A change is seen in the first steps, or is one that the code makes ev
 
 from __future__ import annotations
 
-import ast
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -18,12 +17,11 @@ import torch
 from ftrain.runtime.extensions.checks.unsaved.library_objects import reads_own_writes
 from ftrain.runtime.script.flow.analysis import STATE_METHODS, ScriptAnalysis
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
-from ftrain.runtime.script.flow.influence import names_time
+from ftrain.runtime.script.flow.by_name import names_time
 from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.look import HeldObject, Key, Owner, is_plain, own_classes
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import class_members, classes, defines, module_of
-from ftrain.runtime.script.syntax import last_name
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Change, Holds, Reading
 
@@ -185,17 +183,7 @@ class Findings:
         saver = next((one for one in classes(kind) if "state_dict" in class_members(one)), object)
         if saver.__name__ in ("LRScheduler", "ReduceLROnPlateau", "LambdaLR"):
             return None
-        found = [f for name in STATE_METHODS for f in self._program.functions.get(name, ())]
-        found = [one for one in found if one.family == family]
-        mentioned: set[str] = set()
-        for function in found:
-            for node in function.nodes:
-                text = node.value if isinstance(node, ast.Constant) else last_name(node)
-                if isinstance(text, str) and text not in mentioned:
-                    mentioned.add(text)
-                    found += [
-                        f for f in self._program.functions.get(text, ()) if f.family == family
-                    ]
+        mentioned = self._program.mentioned_in(family, STATE_METHODS)
         everything = {"__dict__", "vars", "getattr", "setattr", "asdict"} & mentioned
         return None if everything else mentioned
 

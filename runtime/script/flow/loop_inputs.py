@@ -1,0 +1,102 @@
+"""Decides which of the values that a Session's loop reads belong to the experiment.
+
+A new value of those tells a launch from the saved run.  So nothing here goes by what a name
+suggests: a call is harmless only if it resolves to a known logger, or is known only to compute.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Mapping
+from functools import cached_property
+from typing import Any
+
+from ftrain.runtime.script.flow.callees import Names
+from ftrain.runtime.script.flow.code_digest import Read, RunningLoops
+from ftrain.runtime.script.flow.influence import Influence, Judge, is_created
+from ftrain.runtime.script.flow.program import Program, Scope, container, mutates
+from ftrain.runtime.script.flow.restored import Restored
+from ftrain.runtime.script.look import Look, is_plain
+from ftrain.runtime.script.source import file_of
+from ftrain.runtime.script.syntax import last_name
+
+
+class LoopInputs:
+    """Follows the values of the script in ``look``, which is in the ``running`` loops."""
+
+    def __init__(self, look: Look, running: Iterable[RunningLoops]) -> None:
+        self._look = look
+        self._program = Program(look.modules.values())
+        self._running = {loops.scope: loops for loops in running}
+
+    def differs_by_itself(self, name: str) -> bool:
+        """Whether a variable or attribute comes from the clock, the process or the restore."""
+        return name in self._varying
+
+    def reaches_training(self, module: str, read: Read) -> bool:
+        """Whether a value that this module's code reads may change the trained weights."""
+        if read.is_passed or module not in self._look.modules:
+            return True
+        return self._relevant.issuperset((read.variable, *read.attributes))
+
+    @cached_property
+    def _varying(self) -> set[str]:
+        loops = [
+            (loop, scope)
+            for scope in self._program.scopes
+            if scope.key in self._running
+            for loop in self._running[scope.key].current
+        ]
+        restored = Restored(self._program, self._look, loops)
+        # These names don't depend on the judge.  An unchanged script needs no more than them, and
+        # so is spared the time that resolving all of its calls takes.
+        influence = Influence(self._program, Judge())
+        return {name for _, name in (*restored.names, *influence.timers, *influence.of_process)}
+
+    @cached_property
+    def _relevant(self) -> set[str]:
+        look = self._look
+        instances = {
+            name
+            for (_, name), value in look.values.items()
+            if id(value) in look.owners and is_plain(value)
+        }
+        judge = _JudgeByCallee(self._program, look.modules, self._running)
+        return {name for _, name in Influence(self._program, judge, instances).relevant}
+
+
+class _JudgeByCallee(Judge):
+    """Judges a call by what its callee resolves to.  An unknown one counts as training."""
+
+    def __init__(
+        self,
+        program: Program,
+        modules: Mapping[str, Mapping[str, Any]],
+        running: Mapping[str, RunningLoops],
+    ) -> None:
+        self._program = program
+        self._modules = modules
+        self._running = running
+
+    def is_harmless(self, call: ast.Call, scope: Scope) -> bool:
+        return self._names(scope).is_harmless(call.func)
+
+    def has_effect(self, call: ast.Call, scope: Scope) -> bool:
+        function = call.func
+        name = last_name(function)
+        if name in ("backward", "step"):
+            return True
+        # Influence follows the script's own functions, and finds the effects in their bodies.
+        if self._program.callees(function, scope) or self._program.family(name):
+            return False
+        changes_receiver = mutates(name) and isinstance(function, ast.Attribute)
+        if changes_receiver and is_created(self._program, container(call), scope):
+            return False
+        return not (self._names(scope).only_computes(function) or self.is_harmless(call, scope))
+
+    def _names(self, scope: Scope) -> Names:
+        if scope.key in self._running:
+            return self._running[scope.key].names
+        module = self._modules[scope.key.partition(":")[0]]
+        file = file_of(str(module.get("__file__")))
+        return Names(file, module, file.tree)
