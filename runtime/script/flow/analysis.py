@@ -16,7 +16,7 @@ from ftrain.runtime.script.flow.influence import CLOCK, Influence
 from ftrain.runtime.script.flow.liveness import Accesses, Liveness
 from ftrain.runtime.script.flow.program import Name, Program, Scope, paired
 from ftrain.runtime.script.flow.restored import Restored
-from ftrain.runtime.script.functions import closure_scope, parts_of_code
+from ftrain.runtime.script.functions import closure_scope, own_scope, parts_of_code
 from ftrain.runtime.script.look import HeldObject, Key, Look, Owner, is_plain, own_classes
 from ftrain.runtime.script.loop import loops_around
 from ftrain.runtime.script.modules import is_scripts
@@ -57,8 +57,10 @@ STATE_METHODS = (
     "on_load_checkpoint",
 )
 _END_STEP: Name = (".", "end_step")
-_ITEMS_MAX = 4096  # among which the holders of an object are searched, in one value
-_SCANNED_MAX = 1 << 19  # items of all values; each value gets at most half of what is left
+# How many items are searched for the holders of objects: in one value, and in all together.
+# Each value gets at most half of what is left.
+_ITEMS_MAX = 4096
+_SCANNED_MAX = 1 << 19
 
 
 class ScriptAnalysis:
@@ -109,15 +111,18 @@ class ScriptAnalysis:
     # ---- live values
 
     def name(self, key: Key) -> Name | None:
-        """What the source calls it; None if there is no source."""
-        (home, name), program = key, self.program
-        if (owner := self.look.owners.get(home)) is not None:
-            if type(function := owner.value) is not FunctionType or name in vars(function):
+        """The source's name for a variable or attribute; None if there is no source."""
+        home, name = key
+        program = self.program
+        owner = self.look.owners.get(home)
+        if owner is not None:
+            function = owner.value
+            if type(function) is not FunctionType or name in vars(function):
                 kinds = [] if is_code(owner) else own_classes(type(function))
                 readable = all(program.family(kind.__name__) for kind in kinds[:1])
                 known = readable or not is_scripts(module_of(type(function)))
                 return program.attribute(self.family(owner), name) if known else None
-            own = f"{function.__globals__.get('__name__')}:{function.__code__.co_qualname}"
+            own = own_scope(function)
             home = own if own in self.scopes else closure_scope(function).rstrip(":")
         scope = self.scopes.get(home)
         return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
@@ -130,10 +135,11 @@ class ScriptAnalysis:
 
     def is_only_logged(self, owner: Owner) -> bool:
         """Whether no variable or attribute that leads to this object is used in training."""
-        look, pending = self.look, [owner]
-        for one in pending:
-            holders: list[Key | None] = [*self._holders.get(id(one.value), [one.variable])]
-            if id(one.value) in look.saved or is_code(one):
+        look = self.look
+        pending = [owner]
+        for current in pending:
+            holders: list[Key | None] = [*self._holders.get(id(current.value), [current.variable])]
+            if id(current.value) in look.saved or is_code(current):
                 return False
             for key in holders:
                 if key is not None and not self._is_used(key):
@@ -150,7 +156,7 @@ class ScriptAnalysis:
         return CLOCK in sources or any(names_time(variable) for _, variable in unbound)
 
     def may_use(self, held: HeldObject) -> bool:
-        """False if the script has given it to its own layer, and then only logs with it."""
+        """Whether training may use a layer's object: not if the script only logs with it."""
         key = id(held.layer), held.attribute
         return key not in self.look.values or self._is_used(key)
 
@@ -163,20 +169,24 @@ class ScriptAnalysis:
     @cached_property
     def _holders(self) -> dict[int, list[Key]]:
         """For each owner's id, the values that are the owner, contain it, or are bound to it."""
-        found: dict[int, list[Key]] = defaultdict(list)
+        holders: dict[int, list[Key]] = defaultdict(list)
         scanned = 0
         for key, value in self.look.values.items():
             pending = [] if is_atom(value) else [value]
             stop = (scanned + _SCANNED_MAX) // 2
-            for one in pending:
-                if id(one) in self.look.owners:
-                    found[id(one)].append(key)
+            for candidate in pending:
+                if id(candidate) in self.look.owners:
+                    holders[id(candidate)].append(key)
                 elif len(pending) < _ITEMS_MAX and scanned < stop:
-                    is_bound = type(one) is MethodType or type(one) is partial
-                    inside = parts_of_code(one).values() if is_bound else items(one, _ITEMS_MAX)[1]
+                    is_bound = type(candidate) is MethodType or type(candidate) is partial
+                    inside = (
+                        parts_of_code(candidate).values()
+                        if is_bound
+                        else items(candidate, _ITEMS_MAX)[1]
+                    )
                     pending += (part for part in inside if not is_atom(part))
                     scanned += len(inside)
-        return found
+        return holders
 
     # ---- code that runs beside the loop
 
@@ -190,7 +200,7 @@ class ScriptAnalysis:
 
         ``from_elsewhere``: a function that this source never mentions may be called in training.
         """
-        return any(name in one.touched for one in self.levels) or any(
+        return any(name in level.touched for level in self.levels) or any(
             scope.name in self._passed
             or _yields(scope)
             or (scope not in self.influence.called and (scope.is_method or from_elsewhere))
@@ -209,34 +219,44 @@ class ScriptAnalysis:
     def _callbacks(self) -> dict[Scope, Accesses]:
         known = {
             *self._liveness.functions,
-            *(self.scopes.get(one.scope) for one in self.look.loops),
+            *(self.scopes.get(place.scope) for place in self.look.loops),
         }
-        others = [one for one in self.program.scopes if one.name and one not in known]
+        others = [scope for scope in self.program.scopes if scope.name and scope not in known]
         ignored = {*STATE_METHODS, "__init__", "__post_init__", "__repr__", "__str__"}
-        return {one: self._of_callback(one) for one in others if one.name not in ignored}
+        return {scope: self._of_callback(scope) for scope in others if scope.name not in ignored}
 
     def _of_callback(self, scope: Scope) -> Accesses:
         """A hook's accesses.  Another call sets new locals, not those that a closure holds."""
         seen = self._liveness.of_function(scope)
         if _yields(scope):
-            return seen  # the same call goes on
+            # A generator's call goes on, and keeps its locals.
+            return seen
         return replace(seen, touched={name for name in seen.touched if name[0] != scope.key})
 
     @cached_property
     def read_afterwards(self) -> set[Name]:
         """The names that the code after the loop may read."""
-        found: set[Name] = set()
-        for one in (one for one in self.look.loops if one.scope in self.scopes):
-            scope = self.scopes[one.scope]
-            end = max([one.line, *(n.end_lineno or 0 for n in loops_around(scope.nodes, one.line))])
-            later = [n for n in scope.nodes if isinstance(n, ast.stmt) and n.lineno > end]
-            found |= self._liveness.of_block(sorted(later, key=lambda n: n.lineno), scope).may_read
-        return found
+        names: set[Name] = set()
+        for place in (place for place in self.look.loops if place.scope in self.scopes):
+            scope = self.scopes[place.scope]
+            end = max(
+                [
+                    place.line,
+                    *(node.end_lineno or 0 for node in loops_around(scope.nodes, place.line)),
+                ]
+            )
+            later = [
+                node for node in scope.nodes if isinstance(node, ast.stmt) and node.lineno > end
+            ]
+            names |= self._liveness.of_block(
+                sorted(later, key=lambda node: node.lineno), scope
+            ).may_read
+        return names
 
     @cached_property
     def inside_step(self) -> set[str]:
         """The functions on the stack that the loop calls, whose variables last for one step."""
-        scopes = [one.scope for one in self.look.loops]
+        scopes = [place.scope for place in self.look.loops]
         first = scopes.index(self._loops[0][1].key) if self._loops else 0
         return {scope for scope in scopes[:first] if ":" in scope}
 
@@ -249,20 +269,23 @@ class ScriptAnalysis:
     # ---- what runs in a step, then what runs in an epoch
 
     def _loop_levels(self) -> list[Accesses]:
-        levels = [self._liveness.of_loop(*one) for one in self._loops]
+        levels = [self._liveness.of_loop(loop, scope) for loop, scope in self._loops]
         for inner, outer in pairwise(levels):
             outer.periodic |= outer.written - inner.written
-        if levels:  # in case the call of the model was not recognized
+        # The call of the model may not have been recognized.
+        if levels:
             levels[0].then(self._liveness.of_forward())
         return levels
 
     def _trainer_levels(self) -> list[Accesses]:
-        step, of_methods = Accesses(), self._liveness.of_methods
+        step = Accesses()
+        of_methods = self._liveness.of_methods
         self._liveness.of_forward()
         for hooks in STEP_HOOKS:
             step.then(of_methods(hooks.split()))
         step.periodic -= of_methods(["forward"]).periodic
-        periodic, epoch = Accesses(), Accesses()
+        periodic = Accesses()
+        epoch = Accesses()
         for hooks in _PERIODIC_HOOKS:
             periodic.then(of_methods(hooks.split()))
         periodic.periodic |= periodic.written
@@ -288,7 +311,7 @@ class ScriptAnalysis:
 
 
 def is_code(owner: Owner) -> bool:
-    """Whether it is a class or a function."""
+    """Whether the owner is a class or a function."""
     return issubclass(type(owner.value), type | FunctionType)
 
 
@@ -297,10 +320,10 @@ def _library_uses(owner: Owner, attribute: str) -> bool:
     own, *bases = classes(type(owner.value))
     if not is_scripts(module_of(own)):
         return not is_plain(owner.value)
-    inherited = [class_members(one) for one in bases if not is_scripts(module_of(one))]
-    methods = (one for members in inherited for one in members.values())
-    names = (one.__code__.co_names for one in methods if type(one) is FunctionType)
-    return any(attribute in one for one in (*inherited, *names))
+    inherited = [class_members(base) for base in bases if not is_scripts(module_of(base))]
+    methods = (member for members in inherited for member in members.values())
+    names = (method.__code__.co_names for method in methods if type(method) is FunctionType)
+    return any(attribute in known for known in (*inherited, *names))
 
 
 def _yields(scope: Scope) -> bool:

@@ -45,62 +45,68 @@ class Bookkeeping:
 
     def covers(self, kind: type, attribute: str) -> bool:
         """Whether this attribute of an object of that class has no effect on training."""
-        libraries = [one for one in own_classes(kind) if not is_scripts(module_of(one))]
+        libraries = [base for base in own_classes(kind) if not is_scripts(module_of(base))]
         if not libraries or attribute in self._in_script:
             return False
-        if any(_writes_weights_with(one, attribute) for one in libraries):
-            return False  # such as the best weights, which the script asks for after its loop
-        in_steps, found = self._mentions
-        if not found.complete or attribute in in_steps:
+        if any(_writes_weights_with(base, attribute) for base in libraries):
+            # It may hold the best weights, which the script asks for after its loop.
             return False
-        return attribute not in found.names or self._is_only_recorded(attribute)
+        in_steps, mentions = self._mentions
+        if not mentions.complete or attribute in in_steps:
+            return False
+        return attribute not in mentions.names or self._is_only_recorded(attribute)
 
     @cached_property
     def _in_script(self) -> set[str]:
         scopes = self._script.program.scopes
-        own = (one for one in scopes if is_scripts(one.key.partition(":")[0]))
+        own = (scope for scope in scopes if is_scripts(scope.key.partition(":")[0]))
         return {name for scope in own for node in scope.nodes for name in _names(node)}
 
     @cached_property
     def _mentions(self) -> tuple[set[str], Mentions]:
         """The names that steps may use, and what the hooks between steps add to those."""
         look = self._script.look
-        holders = [one.value for one in look.owners.values()]
-        holders += (one.value for one in look.held_objects.values())
-        kinds = {id(type(one)): type(one) for one in holders}
+        holders = [owner.value for owner in look.owners.values()]
+        holders += (held.value for held in look.held_objects.values())
+        kinds = {id(type(holder)): type(holder) for holder in holders}
         bases = (base for kind in kinds.values() for base in own_classes(kind))
-        found = Mentions({module_of(base).partition(".")[0] for base in bases})
-        found.complete = bool(self._script.levels)  # else the loop's source is unknown
-        found.offer((name, value) for (_, name), value in look.values.items())
+        mentions = Mentions({module_of(base).partition(".")[0] for base in bases})
+        # Without levels, the loop's source is unknown.
+        mentions.complete = bool(self._script.levels)
+        mentions.offer((name, value) for (_, name), value in look.values.items())
         loops = (node for loop in self._script.loops for node in ast.walk(loop))
-        registered = (one.value for key, one in look.owners.items() if key in look.saved)
+        registered = (owner.value for key, owner in look.owners.items() if key in look.saved)
         roots = [*look.layers, *registered, look.loader]
-        found.follow({*_OF_STEPS, *(name for node in loops for name in _names(node))}, roots)
-        in_steps = set(found.names)
-        kinds = {id(type(one)): type(one) for one in roots}
-        found.follow(name for kind in kinds.values() for name in _hooks(kind))
-        return in_steps, found
+        mentions.follow({*_OF_STEPS, *(name for node in loops for name in _names(node))}, roots)
+        in_steps = set(mentions.names)
+        kinds = {id(type(root)): type(root) for root in roots}
+        mentions.follow(name for kind in kinds.values() for name in _hooks(kind))
+        return in_steps, mentions
 
     def _is_only_recorded(self, attribute: str) -> bool:
         """Whether the source of all that mentions it is known, and shows no effect."""
         known, relevant = self._influence
         functions = self._mentions[1].functions
-        users = (one for one in functions if attribute in names_in(one.__code__))
-        return attribute not in relevant and all(own_scope(one) in known for one in users)
+        users = (function for function in functions if attribute in names_in(function.__code__))
+        return attribute not in relevant and all(own_scope(user) in known for user in users)
 
     @cached_property
     def _influence(self) -> tuple[set[str], set[str]]:
         """The functions that training may run, and the attributes that have an effect in those."""
         functions = self._mentions[1].functions
         keys = set(map(own_scope, functions))
-        program = Program({id(one.__globals__): one.__globals__ for one in functions}.values())
+        program = Program(
+            {id(function.__globals__): function.__globals__ for function in functions}.values()
+        )
         running = copy(program)
         running.scopes = [
-            one for one in program.scopes if {one.key, one.key.partition(".<locals>")[0]} & keys
+            scope
+            for scope in program.scopes
+            if {scope.key, scope.key.partition(".<locals>")[0]} & keys
         ]
         relevant = Influence(running, JudgeByName(running)).relevant
         attributes = {name for home, name in relevant if home.startswith(".")}
-        return {one.key for one in running.scopes}, attributes
+        return {scope.key for scope in running.scopes}, attributes
 
 
 def _names(node: ast.AST) -> Iterator[str]:
@@ -111,8 +117,8 @@ def _names(node: ast.AST) -> Iterator[str]:
 def _hooks(kind: type) -> Iterator[str]:
     """The methods that a framework may call during training, other than to evaluate or to save."""
     own = own_classes(kind)
-    inherited = {name for one in classes(kind) if one not in own for name in class_members(one)}
-    for name in (name for one in own for name in class_members(one)):
+    inherited = {name for base in classes(kind) if base not in own for name in class_members(base)}
+    for name in (name for base in own for name in class_members(base)):
         if name in _START_HOOKS or name in STATE_METHODS:
             continue
         logs = words(name) & Guesses.LIBRARY_METHODS_THAT_LOG
@@ -122,7 +128,7 @@ def _hooks(kind: type) -> Iterator[str]:
 
 
 def _writes_weights_with(kind: type, attribute: str) -> bool:
-    members = (one for name, one in class_members(kind).items() if name != "__init__")
-    functions = (one for member in members for one in functions_of(member))
-    mentioned = (set(names_in(one.__code__)) for one in functions)
+    members = (member for name, member in class_members(kind).items() if name != "__init__")
+    functions = (function for member in members for function in functions_of(member))
+    mentioned = (set(names_in(function.__code__)) for function in functions)
     return any(attribute in names and names & _WRITE_WEIGHTS for names in mentioned)

@@ -70,7 +70,8 @@ _KNOWN = {
 }
 _LIGHTNING = ("lightning.", "pytorch_lightning.")
 _HOOK_PARAMETERS = {"trainer": "lightning.Trainer", "pl_module": "lightning.LightningModule"}
-_PASSIVE = ("argparse.", "types.", "abc.", "typing.", "torch.nn.")  # set no attribute on their own
+# Classes of these packages set no attribute on their own.
+_PASSIVE = ("argparse.", "types.", "abc.", "typing.", "torch.nn.")
 # What a logging function may call for its local variables.
 _PREPARING = (
     *("builtins.", "os.", "pathlib.", "time.", "datetime.", "math."),
@@ -97,17 +98,18 @@ _HARMLESS = {
 _COMPUTING_PACKAGES = (*_PREPARING, "statistics.", "numpy.", "torch.", "psutil.")
 _COMPUTING_METHODS = {*_READING_METHODS, *dir(torch.Tensor), *dir(str), *dir(dict)}
 _CHANGING_BUILTINS = ("next", "setattr")
-_DEPTH_MAX = 12  # of variables and calls that are followed
+# How many variables and calls are followed in a row.
+_DEPTH_MAX = 12
 
 
 def may_train(nodes: Iterable[ast.AST]) -> bool:
-    """Whether they have a call whose name suggests training."""
-    calls = (one for node in nodes for one in nodes_in(node) if isinstance(one, ast.Call))
-    return any(words(last_name(one.func)) & Rules.CALLS_KEPT_IN_DIGEST for one in calls)
+    """Whether these trees have a call whose name suggests training."""
+    calls = (part for node in nodes for part in nodes_in(node) if isinstance(part, ast.Call))
+    return any(words(last_name(call.func)) & Rules.CALLS_KEPT_IN_DIGEST for call in calls)
 
 
 def optimizes(node: ast.AST) -> bool:
-    """Whether it is a backward pass, or a step as an optimizer's.  Other steps have arguments."""
+    """Whether the node is a backward pass, or a ``step()`` without arguments, as an optimizer's."""
     if not isinstance(node, ast.Call):
         return False
     name = last_name(node.func)
@@ -161,12 +163,18 @@ def _is_listed(path: str, table: Mapping[str, str]) -> bool:
 class Names:
     """Resolves the names in a piece of the script's code."""
 
+    # Where the code is: its file, the globals of its module, and its function or module.
     file: File
-    module: Mapping[str, Any]  # its globals
-    scope: ast.AST  # the function or the module that has the code
-    live: Mapping[str, Any] = field(default_factory=dict)  # other variables that it sees now
-    owner: _Object | None = None  # a method's ``self``
-    loops: tuple[ast.AST, ...] = ()  # the code, if it is a running frame's
+    module: Mapping[str, Any]
+    scope: ast.AST
+
+    # What is known only while the code runs: the other variables that it sees now, the
+    # ``self`` of a method, and the training loops of a frame.
+    live: Mapping[str, Any] = field(default_factory=dict)
+    owner: _Object | None = None
+    loops: tuple[ast.AST, ...] = ()
+
+    # How many variables and calls have been followed to get here.
     depth: int = 0
 
     @classmethod
@@ -185,7 +193,7 @@ class Names:
         return cls(file, function.__globals__, scope, live, known)
 
     def only_logs(self, call: ast.Call) -> bool:
-        """Whether it calls a logger or a saver, with arguments that change nothing."""
+        """Whether the call is of a logger or a saver, with arguments that change nothing."""
         if not all(map(_is_logger, self._meanings(call.func))):
             return False
         return not any(map(self.has_effect, ast.iter_child_nodes(call)))
@@ -206,7 +214,7 @@ class Names:
         return self._is_from(function, _COMPUTING_PACKAGES)
 
     def has_effect(self, expression: ast.AST) -> bool:
-        """Whether evaluating it seems to train, or to change a variable or an object."""
+        """Whether the expression seems to train, or to change a variable or an object."""
         for node in nodes_in(expression):
             if isinstance(node, ast.NamedExpr | ast.Yield | ast.YieldFrom | ast.Await):
                 return True
@@ -219,15 +227,16 @@ class Names:
     def _calls_writer(self, call: ast.Call, seen: set[ast.AST]) -> bool:
         """Whether it runs a function of the script that optimizes, or sets more than its locals."""
         for callee in self._meanings(call.func):
-            if callee == _ANYTHING:  # which is also where a long search ends
+            # This is also where a search ends that has gone too deep.
+            if callee == _ANYTHING:
                 break
             if isinstance(callee, _Function) and callee.node not in seen:
                 seen.add(callee.node)
                 inside = nodes_in(callee.node)
                 if any(map(optimizes, inside)) or _sets_more_than_locals(inside):
                     return True
-                calls = (one for one in inside if isinstance(one, ast.Call))
-                if any(callee.names._calls_writer(one, seen) for one in calls):
+                calls = (inner for inner in inside if isinstance(inner, ast.Call))
+                if any(callee.names._calls_writer(inner, seen) for inner in calls):
                     return True
         return False
 
@@ -239,14 +248,15 @@ class Names:
         if isinstance(node, ast.Return) and node.value:
             return self._is_silent(ast.Expr(node.value))
         if isinstance(node, ast.expr):
-            stored = (one for one in nodes_in(node) if not isinstance(one, ast.Name))
-            is_set = any(isinstance(getattr(one, "ctx", None), ast.Store) for one in stored)
+            stored = (part for part in nodes_in(node) if not isinstance(part, ast.Name))
+            is_set = any(isinstance(getattr(part, "ctx", None), ast.Store) for part in stored)
             return not (is_set or self.has_effect(node))
         if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
-            calls = (one for one in nodes_in(node.value) if isinstance(one, ast.Call))
+            calls = (part for part in nodes_in(node.value) if isinstance(part, ast.Call))
             if not all(map(self._prepares, calls)):
                 return False
-        if isinstance(node, ast.AugAssign):  # in place, for a tensor
+        # For a tensor, this is a write in place.
+        if isinstance(node, ast.AugAssign):
             is_text = isinstance(node.value, ast.JoinedStr)
             return is_text and self._is_silent(node.target) and self._is_silent(node.value)
         if isinstance(node, ast.Global | ast.Nonlocal | ast.Raise | ast.Delete):
@@ -277,12 +287,13 @@ class Names:
             yield from _results(self._meanings(node.func))
         elif isinstance(node, ast.Subscript):
             yield from _followed(self._meanings(node.value), "[]")
-        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):  # of a path
+        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):
+            # This joins two paths.
             for left in self._meanings(node.left):
                 yield from _results(self._attribute(left, "__truediv__"))
         elif isinstance(node, ast.IfExp | ast.BoolOp):
-            for one in (node.body, node.orelse) if isinstance(node, ast.IfExp) else node.values:
-                yield from self._meanings(one)
+            for choice in (node.body, node.orelse) if isinstance(node, ast.IfExp) else node.values:
+                yield from self._meanings(choice)
         elif isinstance(node, ast.Lambda):
             yield _Function(node, self)
         elif not (isinstance(node, ast.Constant) and node.value is None):
@@ -294,7 +305,7 @@ class Names:
     # ---- variables
 
     def _variable(self, name: str, scope: ast.AST) -> Iterator[_Meaning]:
-        """Its value now, and those that it may still get."""
+        """A variable's value now, and those that it may still get."""
         file = self.file
         home = file.home_of(name, scope)
         bindings = [b for b in file.bindings[name] if file.home_of(name, file.scope_of(b)) is home]
@@ -311,15 +322,15 @@ class Names:
     def _pending(self, bindings: list[Any], home: ast.AST, *, is_unset: bool) -> list[Any]:
         """The bindings in the code itself.  For an unset variable also all that may run later."""
         line = self._running_line(home)
-        found = []
+        pending = []
         for binding in bindings:
             around = list(self.file.around(binding))
-            is_inside = any(one in around for one in self.loops or [self.scope])
+            is_inside = any(code in around for code in self.loops or [self.scope])
             is_later = 0 < line <= binding.lineno or self.file.scope_of(binding) is not home
             is_repeated = bool(loops_around(around, line))
             if is_inside or (is_unset and (is_later or is_repeated)):
-                found.append(binding)
-        return found
+                pending.append(binding)
+        return pending
 
     def _running_line(self, scope: ast.AST) -> int:
         """The line that a function or the module is at; 0 if it has ended."""
@@ -351,7 +362,8 @@ class Names:
             values = getattr(self.file.parents[parent], "value", None)
             if isinstance(values, ast.Tuple) and len(values.elts) == len(parent.elts):
                 yield from self._meanings(values.elts[parent.elts.index(target)])
-            else:  # as in ``figure, axes = plt.subplots()``
+            else:
+                # This unpacks a result, as in ``figure, axes = plt.subplots()``.
                 yield from _followed(self._bound(parent), "[]")
         else:
             yield _ANYTHING
@@ -363,11 +375,15 @@ class Names:
             owner = self.owner
             if not (owner and around.name in _own_classes(owner.kind)):
                 named = self._variable(around.name, self.file.scope_of(around))
-                owner = next((one for one in _results(named) if isinstance(one, _Object)), None)
+                owner = next(
+                    (result for result in _results(named) if isinstance(result, _Object)), None
+                )
             if owner and parameter.arg == "self":
                 yield owner
                 return
-            is_hook = owner and any(one.startswith(_LIGHTNING) for one in _bases(owner.kind).paths)
+            is_hook = owner and any(
+                path.startswith(_LIGHTNING) for path in _bases(owner.kind).paths
+            )
             if is_hook and parameter.arg in _HOOK_PARAMETERS:
                 yield _Library((_HOOK_PARAMETERS[parameter.arg],))
                 return
@@ -376,7 +392,8 @@ class Names:
                 yield from self._meanings(argument)
             return
         kind = parameter.annotation
-        if isinstance(kind, ast.BinOp) and isinstance(kind.right, ast.Constant):  # ``| None``
+        # The annotation may be ``Class | None``.
+        if isinstance(kind, ast.BinOp) and isinstance(kind.right, ast.Constant):
             kind = kind.left
         elif isinstance(kind, ast.Subscript) and last_name(kind.value) == "Optional":
             kind = kind.slice
@@ -389,17 +406,17 @@ class Names:
         defaults = dict(zip(positional[::-1], declared.defaults[::-1], strict=False))
         defaults.update(zip(declared.kwonlyargs, declared.kw_defaults, strict=True))
         is_main = self.module.get("__name__") == "__main__"
-        found: list[ast.AST | None] = []
+        passed: list[ast.AST | None] = []
         for use in self.file.uses[getattr(function, "name", "")] if is_main else ():
             call = self.file.parents[use]
             if not (isinstance(call, ast.Call) and call.func is use):
                 return []
-            named = {one.arg: one.value for one in call.keywords}
-            if None in named or any(isinstance(one, ast.Starred) for one in call.args):
+            named = {keyword.arg: keyword.value for keyword in call.keywords}
+            if None in named or any(isinstance(argument, ast.Starred) for argument in call.args):
                 return []
             given = defaults | dict(zip(positional, call.args, strict=False))
-            found.append(named.get(parameter.arg, given.get(parameter)))
-        return found
+            passed.append(named.get(parameter.arg, given.get(parameter)))
+        return passed
 
     # ---- values
 
@@ -451,7 +468,7 @@ class Names:
     def _member(self, holder: _Object, name: str) -> Iterator[_Meaning]:
         """An object's method, or its attribute's value now and those that it may still get."""
         inherited = _bases(holder.kind).then(f".{name}")
-        definer = next((one for one in classes(holder.kind) if name in class_members(one)), None)
+        definer = next((base for base in classes(holder.kind) if name in class_members(base)), None)
         held = {} if holder.value is None else attributes(holder.value)
         if type(modules := held.get("_modules")) is dict:
             held |= modules
@@ -464,9 +481,10 @@ class Names:
             if name in held or type(value) is FunctionType:
                 return
         stores = list(self._stores(holder, name))
-        is_passive = all(one.startswith(_PASSIVE) for one in inherited.paths)
+        is_passive = all(path.startswith(_PASSIVE) for path in inherited.paths)
         if not (stores or definer or (name in held and is_passive)):
-            yield inherited  # the library may set it later
+            # The library may set the attribute later.
+            yield inherited
         for names, store in stores:
             in_constructor = getattr(names.file.scope_of(store), "name", "") == "__init__"
             if not (in_constructor and name in held):
@@ -474,11 +492,11 @@ class Names:
 
     def _stores(self, holder: _Object, name: str) -> Iterator[tuple[Names, ast.Attribute]]:
         """The assignments to this attribute, in this file and in those of the object's classes."""
-        own = [one for one in classes(holder.kind) if is_scripts(module_of(one))]
-        members = (member for one in own for member in class_members(one).values())
+        own = [base for base in classes(holder.kind) if is_scripts(module_of(base))]
+        members = (member for base in own for member in class_members(base).values())
         files = {self.file: self.module}
-        for one in (member for member in members if type(member) is FunctionType):
-            files.setdefault(file_of(one.__code__.co_filename), one.__globals__)
+        for method in (member for member in members if type(member) is FunctionType):
+            files.setdefault(file_of(method.__code__.co_filename), method.__globals__)
         kinds = _own_classes(holder.kind)
         for file, variables in files.items():
             names = Names(file, variables, file.tree, owner=holder, depth=self.depth + 1)
@@ -505,8 +523,8 @@ def _is_harmless(callee: _Meaning) -> bool:
 
 def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
     """Whether a function with these nodes changes more than the containers that it has made."""
-    assignments = (one for one in nodes if isinstance(one, ast.Assign))
-    made = {last_name(target) for one in assignments for target in one.targets}
+    assignments = (node for node in nodes if isinstance(node, ast.Assign))
+    made = {last_name(target) for assignment in assignments for target in assignment.targets}
     for node in nodes:
         is_stored = isinstance(getattr(node, "ctx", None), ast.Store)
         if isinstance(node, ast.Global | ast.Nonlocal):
@@ -521,13 +539,13 @@ def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
 
 
 def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
-    """What calling them may return."""
+    """What a call of these callees may return."""
     for callee in callees:
         if isinstance(callee, _Object) and callee.kind is type:
             yield _Object(callee.value)
         elif isinstance(callee, _Function) and isinstance(callee.node, ast.FunctionDef):
-            returns = (one for one in nodes_in(callee.node) if isinstance(one, ast.Return))
-            values: list[ast.AST | None] = [one.value for one in returns if one.value]
+            returns = (node for node in nodes_in(callee.node) if isinstance(node, ast.Return))
+            values: list[ast.AST | None] = [node.value for node in returns if node.value]
             for value in values or [None]:
                 yield from callee.names._deeper()._meanings(value)
         else:
@@ -536,21 +554,21 @@ def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
 
 def _followed(meanings: Iterable[_Meaning], step: str) -> Iterator[_Library]:
     """The paths after one more step, which is known only of a library's things."""
-    for one in meanings:
-        known = _bases(one.kind) if isinstance(one, _Object) else one
+    for meaning in meanings:
+        known = _bases(meaning.kind) if isinstance(meaning, _Object) else meaning
         yield known.then(step) if isinstance(known, _Library) else _ANYTHING
 
 
 def _bases(kind: type) -> _Library:
     """The libraries' classes among the class and its bases."""
-    known = (one for one in classes(kind)[:-1] if not is_scripts(module_of(one)))
-    return _Library(tuple(f"{module_of(one)}.{class_name(one)}" for one in known))
+    known = (base for base in classes(kind)[:-1] if not is_scripts(module_of(base)))
+    return _Library(tuple(f"{module_of(base)}.{class_name(base)}" for base in known))
 
 
 def _own_classes(kind: type) -> set[str]:
     """The names of the script's classes among the class and its bases."""
-    own = (one for one in classes(kind) if is_scripts(module_of(one)))
-    return {class_name(one).rpartition(".")[2] for one in own}
+    own = (base for base in classes(kind) if is_scripts(module_of(base)))
+    return {class_name(base).rpartition(".")[2] for base in own}
 
 
 def _imported(name: str) -> _Meaning:

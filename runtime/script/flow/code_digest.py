@@ -21,7 +21,8 @@ from ftrain.runtime.script.syntax import chain, children_of, has_line, last_name
 
 _RETURN_LOSS = {"forward", "training_step", "compute_loss"}
 _SESSION_LOOPS = {"steps", "epochs", "begin_step"}
-_BLOCKS = {"body", "orelse", "finalbody", "handlers", "cases"}  # the fields that hold statements
+# The fields of a node that hold statements.
+_BLOCKS = {"body", "orelse", "finalbody", "handlers", "cases"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,19 +31,29 @@ class Read:
 
     variable: str
     steps: tuple[str, ...] = ()
-    attributes: tuple[str, ...] = ()  # those of the steps that are written with a dot
-    is_passed: bool = False  # to a call that stands alone, and so is made for its effect
+
+    # Those of the steps that are written with a dot.
+    attributes: tuple[str, ...] = ()
+
+    # Whether it is passed to a call that stands alone, and so is made for its effect.
+    is_passed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """Some statements.  The digest is empty if they only log."""
+    """Describes some statements.  The digest is empty if they only log."""
 
     digest: str
-    reads: tuple[Read, ...]  # of the variables that they don't assign
-    called: frozenset[str]  # the attributes of ``self`` that they use
-    written: frozenset[str]  # those that they set or change
-    of_loss: frozenset[str]  # the names whose values reach a backward pass
+
+    # What the statements read of the variables that they don't assign.
+    reads: tuple[Read, ...]
+
+    # The attributes of ``self`` that they use, and those that they set or change.
+    called: frozenset[str]
+    written: frozenset[str]
+
+    # The names whose values reach a backward pass.
+    of_loss: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,28 +118,28 @@ def _is_function_at(node: ast.AST, frame: FrameType) -> bool:
 
 
 def _outer_loops(node: ast.AST, set_up_line: int) -> list[AnyLoop]:
-    found: list[AnyLoop] = []
+    loops: list[AnyLoop] = []
     for child in ast.iter_child_nodes(node):
         if isinstance(child, AnyLoop) and not has_line(child, set_up_line):
-            found.append(child)
+            loops.append(child)
         elif not isinstance(child, ast.FunctionDef | ast.ClassDef | ast.expr):
-            found += _outer_loops(child, set_up_line)
-    return found
+            loops += _outer_loops(child, set_up_line)
+    return loops
 
 
 def _is_over_session(loop: AnyLoop) -> bool:
-    calls = (one for one in nodes_in(loop) if isinstance(one, ast.Call))
-    return any(last_name(one.func) in _SESSION_LOOPS for one in calls)
+    calls = (node for node in nodes_in(loop) if isinstance(node, ast.Call))
+    return any(last_name(call.func) in _SESSION_LOOPS for call in calls)
 
 
 def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
-    """Without ``names``, by the rule of version 0.5.0."""
+    """Describe the statements that do more than log; without ``names``, as version 0.5.0 did."""
     is_idle = cache(partial(_is_idle, names=names) if names else _was_idle)
     pruner = _Pruner(is_idle)
     kept = pruner.block(nodes)
     if pruner.keeps_dicts:
-        inside = (one for node in kept for one in nodes_in(node))
-        read = {one.id for one in inside if isinstance(one, ast.Name) and not _is_stored(one)}
+        inside = (part for node in kept for part in nodes_in(node))
+        read = {node.id for node in inside if isinstance(node, ast.Name) and not _is_stored(node)}
         pruner = _Pruner(is_idle, still_read=read)
         pruner.block(nodes)
     return _code(nodes, frozenset(pruner.dropped))
@@ -138,13 +149,14 @@ def _is_idle(node: ast.stmt, names: Names) -> bool:
     """Whether a statement, apart from those in its blocks, does nothing that training could see."""
     if isinstance(node, ast.Expr):
         return isinstance(node.value, ast.Call) and names.only_logs(node.value)
-    if isinstance(node, ast.For):  # any other loop may use up an iterator
+    # Any other loop than one over a dict may use up an iterator.
+    if isinstance(node, ast.For):
         is_over_dict = isinstance(node.iter, ast.Call) and last_name(node.iter.func) == "items"
         return is_over_dict and not names.has_effect(node.iter)
     is_dict = isinstance(node, ast.Assign) and isinstance(node.value, ast.Dict)
     if not (is_dict or isinstance(node, ast.If | ast.With | ast.Try | ast.Assert)):
         return False
-    own = (one for one in ast.iter_child_nodes(node) if isinstance(one, ast.expr | ast.withitem))
+    own = (part for part in ast.iter_child_nodes(node) if isinstance(part, ast.expr | ast.withitem))
     return not any(map(names.has_effect, own))
 
 
@@ -162,24 +174,26 @@ def _was_idle(node: ast.stmt) -> bool:
 @lru_cache(1024)
 def _code(nodes: tuple[ast.AST, ...], idle: frozenset[ast.AST]) -> Code:
     kept = _Pruner(idle.__contains__, still_read=()).block(nodes)
-    tree = ast.Module([ast.Expr(one) if isinstance(one, ast.Lambda) else one for one in kept], [])
+    tree = ast.Module(
+        [ast.Expr(node) if isinstance(node, ast.Lambda) else node for node in kept], []
+    )
     inside = nodes_in(tree)
-    assigned = {one.arg for one in inside if isinstance(one, ast.arg)}
-    assigned |= {one.id for one in inside if isinstance(one, ast.Name) and _is_stored(one)}
-    changed = [one for one in inside if isinstance(one, ast.Attribute) and _is_stored(one)]
+    assigned = {node.arg for node in inside if isinstance(node, ast.arg)}
+    assigned |= {node.id for node in inside if isinstance(node, ast.Name) and _is_stored(node)}
+    changed = [node for node in inside if isinstance(node, ast.Attribute) and _is_stored(node)]
     changed += _changed_in_place(inside)
-    assigned |= {one.id for one in changed if isinstance(one, ast.Name)}
+    assigned |= {node.id for node in changed if isinstance(node, ast.Name)}
     reads = dict.fromkeys(_reads(tree))
-    own = (one.steps[0] for one in reads if one.variable == "self" and one.steps)
-    calls = (one for one in inside if isinstance(one, ast.Expr))
-    passed = {read for one in calls for read in _reads(one)}
-    outer = (one for one in reads if one.variable not in assigned)
-    is_empty = all(isinstance(one, ast.FunctionDef) and not one.body for one in tree.body)
+    own = (read.steps[0] for read in reads if read.variable == "self" and read.steps)
+    calls = (node for node in inside if isinstance(node, ast.Expr))
+    passed = {read for call in calls for read in _reads(call)}
+    outer = (read for read in reads if read.variable not in assigned)
+    is_empty = all(isinstance(node, ast.FunctionDef) and not node.body for node in tree.body)
     return Code(
         digest="" if is_empty else xxhash.xxh3_64_hexdigest(ascii(ast.unparse(tree)).encode()),
-        reads=tuple(replace(one, is_passed=one in passed) for one in outer),
+        reads=tuple(replace(read, is_passed=read in passed) for read in outer),
         called=frozenset(own),
-        written=frozenset(one.attr for one in changed if isinstance(one, ast.Attribute)),
+        written=frozenset(node.attr for node in changed if isinstance(node, ast.Attribute)),
         of_loss=_of_loss(inside),
     )
 
@@ -192,17 +206,17 @@ def _of_loss(nodes: Collection[ast.AST]) -> frozenset[str]:
         if isinstance(node, ast.Call) and "backward" in words(last_name(node.func)):
             pending.append(node)
         elif isinstance(node, ast.FunctionDef) and node.name in _RETURN_LOSS:
-            pending += (one for one in nodes_in(node) if isinstance(one, ast.Return))
+            pending += (part for part in nodes_in(node) if isinstance(part, ast.Return))
         elif isinstance(node, ast.Assign | ast.AugAssign):
-            for one in nodes_in(node):
-                if isinstance(one, ast.Name) and _is_stored(one):
-                    sources.setdefault(one.id, []).append(node.value)
-    found: set[str] = set()
+            for part in nodes_in(node):
+                if isinstance(part, ast.Name) and _is_stored(part):
+                    sources.setdefault(part.id, []).append(node.value)
+    names: set[str] = set()
     while pending:
         for name in map(last_name, nodes_in(pending.pop())):
-            found.add(name)
+            names.add(name)
             pending += sources.pop(name, ())
-    return frozenset(found)
+    return frozenset(names)
 
 
 def _is_stored(node: ast.Name | ast.Attribute | ast.Subscript) -> bool:
@@ -213,7 +227,8 @@ def _changed_in_place(nodes: Iterable[ast.AST]) -> Iterator[Any]:
     """The containers that are added to, such as a list of losses."""
     for node in nodes:
         if isinstance(node, ast.Subscript | ast.Attribute):
-            method = last_name(node)  # a scaler or an average is updated too, and has settings
+            # update() does not count: a scaler or an average has that method, and has settings.
+            method = last_name(node)
             is_item = isinstance(node, ast.Subscript) and _is_stored(node)
             if is_item or (mutates(method) and method != "update"):
                 yield node.value
@@ -223,12 +238,14 @@ def _reads(root: ast.AST) -> Iterator[Read]:
     pending = [root]
     while pending:
         node = pending.pop()
-        if (read := _read(node)) is None:
+        read = _read(node)
+        if read is None:
             pending += reversed(children_of(node))
             continue
         yield read
         if isinstance(node, ast.Call):
-            pending += reversed(node.args[1:])  # a default value
+            # The further arguments include a default value.
+            pending += reversed(node.args[1:])
 
 
 def _read(node: ast.AST) -> Read | None:
@@ -270,14 +287,15 @@ class _Pruner:
     def __init__(
         self, is_idle: Callable[[ast.stmt], bool], still_read: Collection[str] | None = None
     ) -> None:
-        self.dropped: list[ast.stmt] = []  # the idle ones
+        # The idle statements that were left out, and whether an assignment of a dict has stayed.
+        self.dropped: list[ast.stmt] = []
         self.keeps_dicts = False
         self._is_idle = is_idle
         self._still_read = still_read
 
     def block(self, nodes: Iterable[ast.AST]) -> list[Any]:
-        """What is left of them.  The copies share the originals' expressions."""
-        return [kept for one in nodes if (kept := self._pruned(one)) is not None]
+        """What is left of these statements.  The copies share the originals' expressions."""
+        return [kept for kept in map(self._pruned, nodes) if kept is not None]
 
     def _pruned(self, node: ast.AST) -> ast.AST | None:
         is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
@@ -299,10 +317,12 @@ class _Pruner:
         if read is None:
             self.keeps_dicts |= isinstance(node.value, ast.Dict)
             return False
-        return all(isinstance(one, ast.Name) and one.id not in read for one in node.targets)
+        return all(
+            isinstance(target, ast.Name) and target.id not in read for target in node.targets
+        )
 
 
 def _holds_statement(node: ast.AST) -> bool:
-    """Whether one of its blocks does, which includes those of its ``except`` clauses."""
-    inside = (one for name in node._fields if name in _BLOCKS for one in getattr(node, name))
-    return any(isinstance(one, ast.stmt) or _holds_statement(one) for one in inside)
+    """Whether a block of the node, or of its ``except`` clauses, has a statement."""
+    inside = (child for name in node._fields if name in _BLOCKS for child in getattr(node, name))
+    return any(isinstance(child, ast.stmt) or _holds_statement(child) for child in inside)

@@ -26,21 +26,31 @@ _FILLS_FIRST_ARGUMENT = {"all_gather_into_tensor", "reduce_scatter_tensor", "all
 class Accesses:
     """The reads and writes of a piece of code, and of the known functions that it calls."""
 
-    may_read: set[Name] = field(default_factory=set)  # on some path, before it is set
-    reads_first: set[Name] = field(default_factory=set)  # before any statement that may set it
+    # Read before it is set: on some path, and before any statement that may set it.
+    may_read: set[Name] = field(default_factory=set)
+    reads_first: set[Name] = field(default_factory=set)
+
+    # Replaced as a whole, from other values: on every path, and on some.
     always_set: set[Name] = field(default_factory=set)
-    may_set: set[Name] = field(default_factory=set)  # whole, from other values
-    written: set[Name] = field(default_factory=set)  # set or changed, whatever the settings are
-    periodic: set[Name] = field(default_factory=set)  # likewise, but only in some steps
-    updated: set[Name] = field(default_factory=set)  # set or changed after such a read
-    touched: set[Name] = field(default_factory=set)  # set or changed, with some settings
-    advanced: set[Name] = field(default_factory=set)  # by next()
+    may_set: set[Name] = field(default_factory=set)
+
+    # Set or changed in place.  `written` holds whatever the settings are, and `periodic` is the
+    # part of it that happens only in some steps.  `updated` follows a read of the earlier value.
+    # `touched` holds with some settings.
+    written: set[Name] = field(default_factory=set)
+    periodic: set[Name] = field(default_factory=set)
+    updated: set[Name] = field(default_factory=set)
+    touched: set[Name] = field(default_factory=set)
+
+    # Advanced by next(): on some path, and on every path.
+    advanced: set[Name] = field(default_factory=set)
     always_advanced: set[Name] = field(default_factory=set)
 
     def then(self, later: Accesses, *, always: bool = True) -> None:
         """Append code that follows; ``always``: on every path."""
         self.updated |= later.updated - self.always_set
-        sets_first = later.may_read - later.reads_first  # as in a second call of one function
+        # A second call of one function may seem to read what it has set first.
+        sets_first = later.may_read - later.reads_first
         self.updated |= ((later.written | later.may_set) & self.may_read) - sets_first
         self.may_read |= later.may_read - self.always_set
         self.reads_first |= later.reads_first - self.may_set
@@ -75,9 +85,12 @@ class Liveness:
     """Computes :class:`Accesses`.  ``models``: the names that hold a ``torch.nn.Module``."""
 
     def __init__(self, program: Program, models: Collection[str]) -> None:
-        self._program, self._models = program, models
-        self.functions: dict[Scope, Accesses] = {}  # those that were met so far
-        self._keys: set[tuple[Name, object]] = set()  # items that were set under a constant key
+        self._program = program
+        self._models = models
+
+        # The functions that were met so far, and the items that were set under a constant key.
+        self.functions: dict[Scope, Accesses] = {}
+        self._keys: set[tuple[Name, object]] = set()
         self._in_forward = False
 
     def of_loop(self, loop: ast.For | ast.While, scope: Scope) -> Accesses:
@@ -92,9 +105,9 @@ class Liveness:
 
     def of_methods(self, names: Iterable[str], family: str | None = None) -> Accesses:
         """The accesses of the methods with these names, in all classes or in one family."""
-        found = [one for name in names for one in self._program.functions.get(name, ())]
-        found = [one for one in found if one.is_method and family in (None, one.family)]
-        return unordered([self.of_function(one) for one in found])
+        methods = [scope for name in names for scope in self._program.functions.get(name, ())]
+        methods = [scope for scope in methods if scope.is_method and family in (None, scope.family)]
+        return unordered([self.of_function(method) for method in methods])
 
     def of_forward(self) -> Accesses:
         """The accesses of a model's call.  What it writes in some steps only is usually a cache."""
@@ -102,7 +115,9 @@ class Liveness:
             return Accesses()
         self._in_forward = True
         seen = self.of_methods(["forward"])
-        self._in_forward, seen.periodic, seen.written = False, set(), set()
+        self._in_forward = False
+        seen.periodic = set()
+        seen.written = set()
         return seen
 
     def of_block(self, body: Iterable[ast.AST], scope: Scope) -> Accesses:
@@ -112,7 +127,9 @@ class Liveness:
     def of_function(self, scope: Scope) -> Accesses:
         """The accesses of one call."""
         if scope not in self.functions:
-            self.functions[scope], seen = Accesses(), Accesses()  # for recursive calls
+            # A recursive call finds this empty entry.
+            self.functions[scope] = Accesses()
+            seen = Accesses()
             self._block(scope.body, scope, seen)
             self.functions[scope] = seen
         return self.functions[scope]
@@ -136,7 +153,8 @@ class Liveness:
                 self._read(node.target, scope, seen)
                 self._read(node.value, scope, seen)
                 seen.write(self._program.names(container(node.target), scope))
-            elif isinstance(node, ast.For | ast.comprehension):  # taken to run at least once
+            elif isinstance(node, ast.For | ast.comprehension):
+                # A loop is taken to run at least once.
                 self._read(node.iter, scope, seen)
                 self._set(node.target, scope, seen)
                 self._block(node.body if isinstance(node, ast.For) else node.ifs, scope, seen)
@@ -153,17 +171,21 @@ class Liveness:
         return seen
 
     def _branch(self, node: ast.If, rest: list[ast.AST], scope: Scope, seen: Accesses) -> None:
-        """``rest``: the statements after it, if only its ``else`` gets to them."""
+        """Add an ``if``.  ``rest`` has the statements after it, if only its ``else`` gets there."""
         self._read(node.test, scope, seen)
         taken = self._block(node.body, scope, Accesses())
         other = self._block([*node.orelse, *rest], scope, Accesses())
-        if _is_setting(node.test):  # the code may be turned off
-            taken.written, taken.periodic = set(), set()
+        if _is_setting(node.test):
+            # The code may be turned off for the whole run.
+            taken.written = set()
+            taken.periodic = set()
             if not rest:
-                other.written, other.periodic = set(), set()
+                other.written = set()
+                other.periodic = set()
         else:
-            taken.periodic, other.periodic = taken.written, other.written
-        either = Accesses(**{key: one | vars(other)[key] for key, one in vars(taken).items()})
+            taken.periodic = taken.written
+            other.periodic = other.written
+        either = Accesses(**{key: names | vars(other)[key] for key, names in vars(taken).items()})
         either.always_set = other.always_set if rest else taken.always_set & other.always_set
         either.always_advanced = taken.always_advanced & other.always_advanced
         seen.then(either)
@@ -189,7 +211,8 @@ class Liveness:
             names = self._program.names(node, scope)
             self._use([(h, n) for h, n in names if (f"{h}[]", n) not in seen.may_set], seen)
             for function in self._program.callees(node, scope, getters=True):
-                seen.then(self.of_function(function))  # a function runs also if it is passed on
+                # A function also runs if it is only passed on.
+                seen.then(self.of_function(function))
             if isinstance(node, ast.Attribute):
                 self._read(node.value, scope, seen)
         elif isinstance(node, ast.Call):
@@ -205,7 +228,8 @@ class Liveness:
             self._use([name for name in names if (name, node.slice.value) not in self._keys], seen)
             self._read(node.value, scope, seen)
         elif isinstance(node, ast.Compare) and _compares_with_none(node):
-            if not isinstance(node.left, ast.Name | ast.Attribute):  # else it asks for no value
+            # Comparing a variable with None does not read its value.
+            if not isinstance(node.left, ast.Name | ast.Attribute):
                 self._read(node.left, scope, seen)
         else:
             for child in ast.iter_child_nodes(node):
@@ -216,15 +240,16 @@ class Liveness:
         seen.reads_first.update(name for name in names if name not in seen.may_set)
 
     def _call(self, node: ast.Call, scope: Scope, seen: Accesses) -> None:
-        function, name = node.func, last_name(node.func)
-        outputs = [one.value for one in node.keywords if one.arg == "out"]
+        function = node.func
+        name = last_name(function)
+        outputs = [keyword.value for keyword in node.keywords if keyword.arg == "out"]
         fills = name in _FILLS_FIRST_ARGUMENT or (name == "all_gather" and len(node.args) > 1)
         outputs += node.args[:1] if fills else ()
-        arguments = [*node.args, *(one.value for one in node.keywords)]
-        self._block([one for one in arguments if one not in outputs], scope, seen)
+        arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
+        self._block([argument for argument in arguments if argument not in outputs], scope, seen)
         for output in outputs:
             self._set(output, scope, seen)
-        methods = [one for one in self._program.callees(function, scope) if one.is_method]
+        methods = [callee for callee in self._program.callees(function, scope) if callee.is_method]
         if (
             isinstance(function, ast.Attribute)
             and name in Guesses.RESETTING_METHODS
@@ -232,13 +257,14 @@ class Liveness:
         ):
             self._set(function.value, scope, seen)
         self._read(function, scope, seen)
-        seen.then(unordered([self.of_function(one) for one in methods]))
+        seen.then(unordered([self.of_function(method) for method in methods]))
         if isinstance(function, ast.Attribute) and mutates(name):
             seen.write(self._program.names(container(function.value), scope))
         if attribute := named_attribute(node):
             self._use(self._program.names(attribute, scope), seen)
         if name == "next" and node.args:
-            seen.advanced.update(names := self._program.names(node.args[0], scope))
+            names = self._program.names(node.args[0], scope)
+            seen.advanced.update(names)
             seen.always_advanced.update(names)
         if name in self._models or is_self(function):
             seen.then(self.of_forward())

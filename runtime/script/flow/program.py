@@ -32,15 +32,20 @@ _LITERALS = (ast.Dict, ast.List, ast.Set, ast.DictComp, ast.ListComp, ast.SetCom
 class Scope:
     """A module or a function."""
 
-    key: str  # the module's name, and a function's qualified name
+    # The key is the name of the module, followed by ":" and the qualified name for a function.
+    key: str
     body: list[ast.stmt]
-    name: str = ""  # of the function
+
+    # Only for a function.  The family is that of the class whose method it is, or is nested in.
+    name: str = ""
     parent: Scope | None = None
-    family: str = ""  # of the class whose method it is, or is nested in
+    family: str = ""
     parameters: list[str] = field(default_factory=list)
     is_method: bool = False
     is_property: bool = False
-    nodes: list[ast.AST] = field(default_factory=list)  # without those of nested functions
+
+    # Its nodes, without those of nested functions, and its own variables.
+    nodes: list[ast.AST] = field(default_factory=list)
     variables: set[str] = field(default_factory=set)
 
 
@@ -50,12 +55,17 @@ class Program:
     def __init__(self, modules: Iterable[Mapping[str, Any]]) -> None:
         self.scopes: list[Scope] = []
         self.functions: dict[str, list[Scope]] = defaultdict(list)
-        self.bindings: dict[Name, list[ast.expr | None]] = defaultdict(list)  # None: not known
+
+        # All that is assigned to each name.  None stands for a value that is not known.
+        self.bindings: dict[Name, list[ast.expr | None]] = defaultdict(list)
+
+        # The names of each class's bases, and the families that set each attribute.
         self._bases: dict[str, list[str]] = {}
-        self._families: dict[str, set[str]] = defaultdict(set)  # that set an attribute
-        trees = {str(one.get("__name__")): tree_of_module(one) for one in modules}
+        self._families: dict[str, set[str]] = defaultdict(set)
+
+        trees = {str(module.get("__name__")): tree_of_module(module) for module in modules}
         classes = [n for tree in trees.values() for n in _classes(tree.body)]
-        self._bases = {one.name: [last_name(base) for base in one.bases] for one in classes}
+        self._bases = {node.name: [last_name(base) for base in node.bases] for node in classes}
         for module, tree in trees.items():
             self._add(Scope(module, tree.body), f"{module}:")
         self._imports = dict(_imports(self.scopes, trees.keys()))
@@ -65,7 +75,8 @@ class Program:
         """The most basic known class that the class ``name`` derives from; "" if it is unknown."""
         if name not in self._bases:
             return ""
-        for _ in self._bases:  # classes of one name may seem to derive from each other
+        # Classes of one name may seem to derive from each other, so the search is limited.
+        for _ in self._bases:
             name = next((base for base in self._bases[name] if base in self._bases), name)
         return name
 
@@ -85,34 +96,46 @@ class Program:
             return [(module, node.attr)]
         if is_self(node.value):
             return [self.attribute(scope.family, node.attr)]
-        return [(f".{one}", node.attr) for one in ("", *self._families.get(node.attr, ()))]
+        return [(f".{family}", node.attr) for family in ("", *self._families.get(node.attr, ()))]
 
     def callees(self, function: ast.expr, scope: Scope, *, getters: bool = False) -> list[Scope]:
         """The known functions that a call of ``function`` may run, or else its ``getters``."""
-        found = self.functions.get(last_name(function), [])
+        candidates = self.functions.get(last_name(function), [])
         of_module = isinstance(function, ast.Attribute) and self._module(function.value, scope)
         if isinstance(function, ast.Name) or of_module:
             home, name = self.names(function, scope)[0]
-            found = self.functions.get(name, [])
+            candidates = self.functions.get(name, [])
             return [
-                one for one in found if not one.is_method and one.parent and one.parent.key == home
+                callee
+                for callee in candidates
+                if not callee.is_method and callee.parent and callee.parent.key == home
             ]
         if not isinstance(function, ast.Attribute):
             return []
         if isinstance(function.value, ast.Call) and last_name(function.value.func) == "super":
-            return [one for one in found if one.family == scope.family and one is not scope]
-        found = [one for one in found if one.is_method and one.is_property == getters]
-        values = self.values(function.value, scope) if found else []
-        if not found or (values and all(isinstance(one, _LITERALS) for one in values)):
+            return [
+                callee
+                for callee in candidates
+                if callee.family == scope.family and callee is not scope
+            ]
+        candidates = [
+            callee for callee in candidates if callee.is_method and callee.is_property == getters
+        ]
+        values = self.values(function.value, scope) if candidates else []
+        if not candidates or (values and all(isinstance(value, _LITERALS) for value in values)):
             return []
         families = {scope.family} if is_self(function.value) else self.made(function.value, scope)
         of_tensors = hasattr(torch.Tensor, function.attr) and not mutates(function.attr)
-        return [one for one in found if one.family in families or not (families or of_tensors)]
+        return [
+            callee
+            for callee in candidates
+            if callee.family in families or not (families or of_tensors)
+        ]
 
     def made(self, node: ast.expr, scope: Scope) -> set[str]:
         """The families of the known classes whose instances are assigned to ``node``."""
-        calls = [one for one in self.values(node, scope) if isinstance(one, ast.Call)]
-        return {self.family(last_name(one.func)) for one in calls} - {""}
+        calls = [value for value in self.values(node, scope) if isinstance(value, ast.Call)]
+        return {self.family(last_name(call.func)) for call in calls} - {""}
 
     def values(self, node: ast.AST, scope: Scope) -> list[ast.expr | None]:
         """All that is assigned to a variable or an attribute."""
@@ -138,7 +161,8 @@ class Program:
 
     def _add(self, scope: Scope, prefix: str) -> None:
         self.scopes.append(scope)
-        scope.variables, shared = set(scope.parameters), set()
+        scope.variables = set(scope.parameters)
+        shared: set[str] = set()
         pending: list[ast.AST] = list(scope.body)
         for node in pending:
             if isinstance(node, ast.FunctionDef | ast.ClassDef):
@@ -169,22 +193,30 @@ class Program:
                 given.kwarg,
             ]
             scope = Scope(prefix + node.name, node.body, node.name, parent, family or parent.family)
-            scope.parameters = [one.arg for one in parameters if one is not None]
+            scope.parameters = [parameter.arg for parameter in parameters if parameter is not None]
             scope.is_method = bool(family)
-            scope.is_property = any("property" in last_name(one) for one in node.decorator_list)
+            scope.is_property = any(
+                "property" in last_name(decorator) for decorator in node.decorator_list
+            )
             self.functions[node.name].append(scope)
             self._add(scope, f"{scope.key}.<locals>.")
 
     def _find_bindings(self, classes: list[ast.ClassDef]) -> None:
-        found = [(scope, *one) for scope in self.scopes for n in scope.nodes for one in _bound(n)]
-        for scope, target, _ in found:
+        bindings = [
+            (scope, *binding)
+            for scope in self.scopes
+            for node in scope.nodes
+            for binding in _bound(node)
+        ]
+        for scope, target, _ in bindings:
             if isinstance(target, ast.Attribute) and is_self(target.value):
                 self._families[target.attr].add(scope.family)
-        for one in classes:
-            for target, value in (pair for member in one.body for pair in _bound(member)):
-                self._families[last_name(target)].add(family := self.family(one.name))
+        for definition in classes:
+            for target, value in (pair for member in definition.body for pair in _bound(member)):
+                family = self.family(definition.name)
+                self._families[last_name(target)].add(family)
                 self.bindings[f".{family}", last_name(target)].append(value)
-        for scope, target, value in found:
+        for scope, target, value in bindings:
             for name in self.names(target, scope):
                 self.bindings[name].append(value)
         for scope in self.scopes:
@@ -196,12 +228,17 @@ def _imports(scopes: Iterable[Scope], modules: Collection[str]) -> Iterator[tupl
     """Each global that is imported from one of ``modules``, and its name there; "": the module."""
 
     def known(name: str, relative: bool) -> str:
-        found = (one for one in modules if one == name or (relative and one.endswith(f".{name}")))
-        return next(found, "")
+        matches = (
+            module
+            for module in modules
+            if module == name or (relative and module.endswith(f".{name}"))
+        )
+        return next(matches, "")
 
     for scope in scopes:
-        for node in (one for one in scope.nodes if isinstance(one, ast.Import | ast.ImportFrom)):
-            package, relative = getattr(node, "module", None) or "", getattr(node, "level", 0) > 0
+        for node in (part for part in scope.nodes if isinstance(part, ast.Import | ast.ImportFrom)):
+            package = getattr(node, "module", None) or ""
+            relative = getattr(node, "level", 0) > 0
             for alias in node.names:
                 name = scope.key.partition(":")[0], alias.asname or alias.name
                 if module := known(f"{package}.{alias.name}".lstrip("."), relative):
@@ -245,8 +282,8 @@ def paired(target: ast.expr, value: ast.expr | None) -> Iterator[tuple[ast.expr,
         for pair in zip(target.elts, value.elts, strict=True):
             yield from paired(*pair)
     else:
-        for one in target.elts:
-            yield from paired(one, value)
+        for element in target.elts:
+            yield from paired(element, value)
 
 
 def named_attribute(call: ast.Call) -> ast.Attribute | None:
@@ -257,7 +294,7 @@ def named_attribute(call: ast.Call) -> ast.Attribute | None:
 
 
 def is_self(node: ast.AST) -> bool:
-    """Whether it is the name ``self``."""
+    """Whether the node is the name ``self``."""
     return isinstance(node, ast.Name) and node.id == "self"
 
 
