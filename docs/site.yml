@@ -68,6 +68,7 @@ nav:
       - Jobs:
           - Launching: reference/launching.md
           - Experiments: reference/experiments.md
+          - Names that decide: reference/names.md
           - GPUs: reference/gpus.md
           - Hosts and schedulers: reference/clusters.md
           - Elastic jobs: reference/elastic.md

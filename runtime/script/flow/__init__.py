@@ -6,7 +6,7 @@ For all uses:
 - ``influence.py``: which values can influence training, and not only logs.
 - ``restored.py``: which values the set-up computes from the restored step.
 
-To decide which run a launch continues, by facts and by the rules in ``guesses.py``:
+To decide which run a launch continues, by facts and by stated rules:
 
 - ``callees.py``: the known loggers and savers, and whether a call resolves to one.
 - ``code_digest.py``: describes the script's code, without its logging.
