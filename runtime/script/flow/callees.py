@@ -94,6 +94,8 @@ _HARMLESS = {
     "gc": "collect",
     "time": "sleep",
 }
+# The savers among the known calls.  What they write may be the result that a launch is for.
+_SAVER = re.compile(r"(save(?!fig)\w*|(pickle|joblib|yaml)\..*dump|to_parquet)$")
 # The functions and methods that only return a result, unless their name says that they write.
 _COMPUTING_PACKAGES = (*_PREPARING, "statistics.", "numpy.", "torch.", "psutil.")
 _COMPUTING_METHODS = {*_READING_METHODS, *dir(torch.Tensor), *dir(str), *dir(dict)}
@@ -199,10 +201,8 @@ class Names:
         return not any(map(self.has_effect, ast.iter_child_nodes(call)))
 
     def is_harmless(self, function: ast.expr) -> bool:
-        """Whether the expression stands for a logger, a saver, or another harmless function."""
-        return all(
-            _is_logger(callee) or _is_harmless(callee) for callee in self._meanings(function)
-        )
+        """Whether the expression stands for a logger or another harmless function, but no saver."""
+        return all(map(_is_harmless, self._meanings(function)))
 
     def only_computes(self, function: ast.expr) -> bool:
         """Whether the expression stands for a library's function that only returns a result."""
@@ -516,9 +516,10 @@ def _is_logger(callee: _Meaning) -> bool:
 
 
 def _is_harmless(callee: _Meaning) -> bool:
-    return isinstance(callee, _Library) and any(
-        _is_listed(path, _HARMLESS) for path in callee.paths
-    )
+    paths = callee.paths if isinstance(callee, _Library) else ()
+    if any(_is_listed(path, _HARMLESS) for path in paths):
+        return True
+    return _is_logger(callee) and not any(map(_SAVER.search, paths))
 
 
 def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:

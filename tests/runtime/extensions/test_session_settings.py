@@ -242,8 +242,9 @@ def with_statements(*lines):
         ("if step % args.flops == 0:", "    progress.report(0.1)"),
         ("clamped = clamp(args.flops / 10)", "print(clamped)"),
         ("norm = nn.utils.clip_grad_norm_(model.parameters(), args.flops)", "print(norm)"),
+        ("path = f'{args.flops}.pt'", "torch.save(model.state_dict(), path)"),
     ],
-    ids=["object", "function", "condition", "logged result", "logged norm"],
+    ids=["object", "function", "condition", "logged result", "logged norm", "saver"],
 )
 def test_a_value_counts_unless_its_calls_are_known_to_be_harmless(launch, lines):
     edit = with_statements(*lines)
@@ -260,9 +261,8 @@ def test_a_value_counts_unless_its_calls_are_known_to_be_harmless(launch, lines)
         ("rate = round(loss.float().mean().item() * args.flops, 2)", "history.append(rate)"),
         ("mean = torch.stack([loss]).mean() / args.flops", "meter.update(mean)", "show(mean)"),
         ("if step % args.flops == 0:", "    torch.cpu.synchronize()", "    time.sleep(0)"),
-        ("size = 2 * args.flops", "torch.save(size, 'size.pt')"),
     ],
-    ids=["function", "list", "meter", "waiting", "saver"],
+    ids=["function", "list", "meter", "waiting"],
 )
 def test_a_value_that_reaches_only_known_loggers_does_not_count(launch, lines):
     edit = with_statements(*lines)
