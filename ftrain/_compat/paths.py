@@ -260,6 +260,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.donors": ("runtime.step.restore.peers",),
     "runtime.entry": ("runtime.base.rank_process",),
     "runtime.extensions.checks.unsaved.changes": ("runtime.state.values.samples",),
+    "runtime.extensions.checks.unsaved.library_objects": ("runtime.script.flow.liveness",),
     "runtime.extensions.checks.unsaved.values": ("runtime.script.look",),
     "runtime.extensions.experiment.place": ("runtime.script.generated", "_compat.experiments"),
     "runtime.extensions.experiment.rules": (

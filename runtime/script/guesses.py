@@ -367,6 +367,16 @@ class Rules:
     # Manual: names.md, "Is not saved".
     CLOCK_ATTRIBUTE = re.compile("time|clock|start|began|begin|last|deadline|t0", re.IGNORECASE)
 
+    # The attributes that lead from a loader to those of its parts whose state is saved, and the
+    # lists of such parts.  Datasets, samplers and loaders are found under any name.
+    # Too wide: another object's state is saved with the data position.
+    # Too narrow: a part's state, such as a transform's generator, is not restored.
+    # Manual: names.md, "Is a part of the data".
+    DATA_PARTS = _names(
+        "sampler batch_sampler dataset collate_fn data_collator transform transforms"
+    )
+    DATA_PART_LISTS = _names("transforms datasets pipeline")
+
     # A scheduler's numbers that count steps, and so may be stretched in a resize, and those that
     # never do.
     # Too wide: a number that only happens to follow the ranks is stretched.
@@ -473,6 +483,10 @@ class Guesses:
         "init save load push card eval evaluate evaluation test val validation predict prediction"
     )
     LIBRARY_METHODS_THAT_LOG = _names("log")
+
+    # A class that holds the states of random generators, which the restart check compares.
+    # Too wide: a note calls another object a generator.  Too narrow: none about a lost state.
+    GENERATOR_TRACKER = re.compile(r"(RNG|Rng)\w*(State|Tracker)")
 
     # ---- Other messages
 

@@ -16,6 +16,7 @@ MODULE = "ftrain.runtime.script.guesses"
 # The only files that may use a guess.  Each of them only warns, or words a message.
 WARNING = {
     "runtime/extensions/checks/restart/differences.py",
+    "runtime/extensions/checks/restart/generators.py",
     "runtime/extensions/checks/restart/lost_values.py",
     "runtime/extensions/pipeline/forward_check.py",
     "runtime/extensions/resize/check.py",

@@ -29,11 +29,9 @@ from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKN
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.callees import optimizes
 from ftrain.runtime.script.flow.code_digest import Code, Read, code_of
-from ftrain.runtime.script.flow.influence import is_near_now
-from ftrain.runtime.script.flow.program import words
 from ftrain.runtime.script.functions import closure_of, globals_of_function
 from ftrain.runtime.script.generated import job_ids, without_job_ids, without_times
-from ftrain.runtime.script.guesses import is_harmless
+from ftrain.runtime.script.guesses import Rules, is_harmless, is_near_now, words
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
     MODULE_ATTRIBUTES,
@@ -62,15 +60,8 @@ _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
 _ITEMS_PER_PART = 8  # an array or a container in a long sequence takes as long as so many numbers
 _COPY_BYTES_MAX = 1 << 24
 _JOB_ID_MIN = 3  # characters; a shorter one would match too many settings
-_DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
-_PATH_NAME = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
 _PATH = re.compile(r"[\w./-]{1,1024}")
 _RECORDS = (Namespace, SimpleNamespace, Sampler, torch.optim.lr_scheduler.LRScheduler)
-_EVALUATING = {"eval", "evaluate", "evaluation", "val", "validate", "validation", "metrics"}
-_REPORTING = {"test", "export", "plot"}
-# A method with one of these words, such as log_prob(), counts only if the training code calls it.
-_OF_OTHER_METHODS = {"predict", "prediction", "generate", "log", "save", "load", "repr", "str"}
-_OF_OTHER_METHODS |= {"init", "state", "pretrained", "teardown"}
 _ABSENT = object()
 
 
@@ -144,7 +135,7 @@ class Description:
 
     def add(self, name: str, value: Any, depth: int = 0) -> None:
         """Add a value and its parts."""
-        if isinstance(value, str | os.PathLike) and _PATH_NAME.search(name):
+        if isinstance(value, str | os.PathLike) and Rules.PATH_SETTING.search(name):
             value = _absolute(os.fsdecode(value))
         if (text := self._plain(value)) is not None:
             self.add_text(name, text)
@@ -245,7 +236,7 @@ class Description:
         return UNKNOWN if isinstance(value, torch.device) else None
 
     def _text(self, text: str, ids: Collection[str]) -> str:
-        if _DATE.fullmatch(text):  # such as the last day of the data
+        if Rules.DATE.fullmatch(text):  # such as the last day of the data
             return UNKNOWN if re.sub(r"\D", "", text) == time.strftime("%Y%m%d") else text
         if self._output and "/" in text and f"{os.path.abspath(text)}/".startswith(self._inside):
             return UNKNOWN
@@ -400,7 +391,10 @@ class Description:
     def _only_reports(self, name: str) -> bool:
         """Whether a function of this name evaluates or plots, without a say in the result."""
         found = words(name)
-        return bool(found & _REPORTING or (found & _EVALUATING and not self._selects))
+        return bool(
+            found & Rules.REPORTING_FUNCTIONS
+            or (found & Rules.EVALUATING_FUNCTIONS and not self._selects)
+        )
 
     def _own_function(self, value: Any) -> FunctionType | None:
         function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
@@ -431,7 +425,9 @@ class Description:
             self._written[kind] = set()
             own = (one for one in reversed(classes(kind)) if is_scripts(module_of(one)))
             members = [pair for one in own for pair in class_members(one).items()]
-            names = dict.fromkeys(n for n, _ in members if not words(n) & _OF_OTHER_METHODS)
+            names = dict.fromkeys(
+                n for n, _ in members if not words(n) & Rules.METHODS_OUTSIDE_TRAINING
+            )
             pending = [name for name in names if not self._only_reports(name)]
             training = (
                 name for name, member in members if name not in pending and self._optimizes(member)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from argparse import Namespace
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -32,6 +31,7 @@ from ftrain.runtime.script.frames import (
 )
 from ftrain.runtime.script.functions import runs_script_code
 from ftrain.runtime.script.generated import differs_by_job_id, without_times
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.script.modules import is_outside_site_packages, is_scripts
 from ftrain.runtime.script.objects import (
     attributes,
@@ -50,7 +50,6 @@ _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
     *("config.dump_folder", "output_dir"),
 )
-_OUTPUT_NAME = re.compile(r"(^|\.)(out|output)_?(dir|folder|path|file)$", re.IGNORECASE)
 _RECORDS = (Namespace, SimpleNamespace)
 _SETTINGS_BUDGET = Budget(depth=3, width=512, level_width=1 << 14)
 _TEXT_BUDGET = Budget(depth=3, width=32)
@@ -163,7 +162,7 @@ def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
     found: dict[str, str] = {}
     walk = Walk(variables, _SETTINGS_BUDGET, identify=None)
     for name, value in walk:
-        is_wanted = _OUTPUT_NAME.search(name) and (files or _is_folder_name(name))
+        is_wanted = Rules.OUTPUT_SETTING.search(name) and (files or _is_folder_name(name))
         if is_wanted and (path := _absolute(value)):
             found.setdefault(name, path)
         walk.add(_settings_in(name, value))
@@ -173,7 +172,7 @@ def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
 
 
 def _is_folder_name(name: str) -> bool:
-    return name.lower().endswith(("dir", "folder"))
+    return name.lower().endswith(Rules.FOLDER_ENDINGS)
 
 
 def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -188,7 +187,7 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
             # Only the wanted values are resolved.  One that is missing, or that needs a resolver
             # of the script, raises an error and is left out.
             with suppress(Exception):
-                is_wanted = _OUTPUT_NAME.search(key_text)
+                is_wanted = Rules.OUTPUT_SETTING.search(key_text)
                 part = item_of(value, key) if is_wanted else vars(value)["_content"][key]
                 yield f"{name}.{key_text}", part
         return

@@ -12,6 +12,7 @@ from ftrain.runtime.script.flow.program import (
     Scope,
     container,
     is_self,
+    modules_of_class,
     mutates,
     named_attribute,
     paired,
@@ -271,6 +272,18 @@ class Liveness:
         else:
             for family in self._program.made(function, scope):
                 seen.then(self.of_methods(["__call__"], family))
+
+
+def reads_own_writes(kind: type, attribute: str) -> bool | None:
+    """Whether a method that changes the attribute has read it first; None if none changes it."""
+    program = Program(modules_of_class(kind).values())
+    name = program.attribute(program.family(kind.__name__), attribute)
+    functions = (
+        scope for scope in program.scopes if scope.name and not scope.name.endswith("init__")
+    )
+    calls = map(Liveness(program, ()).of_function, functions)
+    writers = [call for call in calls if name in call.touched]
+    return any(name in call.may_read for call in writers) if writers else None
 
 
 def _compares_with_none(node: ast.Compare) -> bool:

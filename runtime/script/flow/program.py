@@ -7,6 +7,7 @@ Nothing is known of types.  ``self.x`` is the attribute of that class and its re
 from __future__ import annotations
 
 import ast
+import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -15,6 +16,8 @@ from typing import Any
 import torch
 
 from ftrain._compat import moved_names
+from ftrain.runtime.script.modules import globals_of
+from ftrain.runtime.script.objects import classes, module_of
 from ftrain.runtime.script.source import tree_of_module
 from ftrain.runtime.script.syntax import last_name
 
@@ -64,12 +67,12 @@ class Program:
         self._families: dict[str, set[str]] = defaultdict(set)
 
         trees = {str(module.get("__name__")): tree_of_module(module) for module in modules}
-        classes = [n for tree in trees.values() for n in _classes(tree.body)]
-        self._bases = {node.name: [last_name(base) for base in node.bases] for node in classes}
+        definitions = [node for tree in trees.values() for node in _classes(tree.body)]
+        self._bases = {node.name: [last_name(base) for base in node.bases] for node in definitions}
         for module, tree in trees.items():
             self._add(Scope(module, tree.body), f"{module}:")
         self._imports = dict(_imports(self.scopes, trees.keys()))
-        self._find_bindings(classes)
+        self._find_bindings(definitions)
 
     def family(self, name: str) -> str:
         """The most basic known class that the class ``name`` derives from; "" if it is unknown."""
@@ -201,7 +204,7 @@ class Program:
             self.functions[node.name].append(scope)
             self._add(scope, f"{scope.key}.<locals>.")
 
-    def _find_bindings(self, classes: list[ast.ClassDef]) -> None:
+    def _find_bindings(self, definitions: list[ast.ClassDef]) -> None:
         bindings = [
             (scope, *binding)
             for scope in self.scopes
@@ -211,7 +214,7 @@ class Program:
         for scope, target, _ in bindings:
             if isinstance(target, ast.Attribute) and is_self(target.value):
                 self._families[target.attr].add(scope.family)
-        for definition in classes:
+        for definition in definitions:
             for target, value in (pair for member in definition.body for pair in _bound(member)):
                 family = self.family(definition.name)
                 self._families[last_name(target)].add(family)
@@ -222,6 +225,13 @@ class Program:
         for scope in self.scopes:
             for parameter in scope.parameters:
                 self.bindings[scope.key, parameter].append(None)
+
+
+def modules_of_class(kind: type) -> dict[str, Mapping[str, Any]]:
+    """The globals of the modules that define the class and its bases, apart from Python's own."""
+    loaded = (name for name in map(module_of, classes(kind)) if name in sys.modules)
+    names = (name for name in loaded if name.partition(".")[0] not in sys.stdlib_module_names)
+    return {name: globals_of(sys.modules[name]) for name in names}
 
 
 def _imports(scopes: Iterable[Scope], modules: Collection[str]) -> Iterator[tuple[Name, Name]]:

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
 from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.script.put_back import put_back
 from ftrain.runtime.script.walk import Walk, id_of_value
 from ftrain.runtime.state.data.kept_attributes import KeptAttributes
@@ -36,9 +37,6 @@ from ftrain.runtime.state.random_state import (
 Encoded = dict[str, bytes]
 """Values by name.  Encoding copies them and makes them comparable."""
 
-_PART_NAMES = {"sampler", "batch_sampler", "dataset", "collate_fn", "transform", "transforms"}
-_PART_NAMES |= {"data_collator"}  # inside the collate function of Hugging Face's Trainer
-_PART_LISTS = {"transforms", "datasets", "pipeline"}
 # A changed attribute is part of every snapshot, so it must be small.
 _ATTRIBUTE_BUDGET = Budget(items=100_000)
 
@@ -322,9 +320,9 @@ def _inner_parts(path: str, part: Any) -> Iterator[tuple[str, Any]]:
         if type(value) in (list, tuple, dict):
             items = value.values() if isinstance(value, dict) else value
             # Only the first item is examined: the container may hold millions of samples.
-            if name in _PART_LISTS or _is_part(next(iter(items), None)):
+            if name in Rules.DATA_PART_LISTS or _is_part(next(iter(items), None)):
                 yield from ((f"{path}.{name}.{number}", item) for number, item in enumerate(items))
-        elif name in _PART_NAMES or _is_part(value):
+        elif name in Rules.DATA_PARTS or _is_part(value):
             yield f"{path}.{name}", value
 
 
@@ -335,7 +333,7 @@ def _is_part(value: Any) -> bool:
     if isinstance(value, DataLoader | Dataset | Sampler) or hasattr(kind, "set_epoch"):
         return True
     yields = hasattr(kind, "__iter__") or hasattr(kind, "__getitem__")
-    return yields and (hasattr(kind, "state_dict") or bool(_PART_NAMES & _vars(value).keys()))
+    return yields and (hasattr(kind, "state_dict") or bool(Rules.DATA_PARTS & _vars(value).keys()))
 
 
 def _decides_order(part: Any) -> bool:

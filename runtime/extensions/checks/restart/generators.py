@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import random
-import re
 import sys
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
@@ -21,6 +20,7 @@ import torch
 from ftrain.checkpoint.device import default_gpu_generators
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.functions import closure_of
+from ftrain.runtime.script.guesses import Guesses
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import (
     GENERATORS,
@@ -40,7 +40,6 @@ _OBJECTS_MAX = 50_000
 _OBJECTS_PER_ROOT_MAX = 2000
 _HOLDER_ITEMS_MAX = 1 << 14  # of an object that is also a container, such as an OrderedDict
 _GENERATORS_MAX = 256
-_TRACKER_NAME = re.compile(r"(RNG|Rng)\w*(State|Tracker)")  # holds generators' states
 # They are large, and training draws from no generator in their globals but the default ones.
 _NOT_SEARCHED = {"ftrain", "torch", "numpy", "scipy", "sympy", "mpmath", "networkx", "pandas"}
 _NOT_SEARCHED |= {"pyarrow", "transformers", "hydra", "omegaconf", *sys.stdlib_module_names}
@@ -146,7 +145,11 @@ def _kind_of(kind: type) -> _Kind:
         return _Kind.LOADER
     if package in sys.stdlib_module_names:  # no frames, threads or iterators, which may be running
         return _Kind.HOLDER if name in _STANDARD_HOLDERS else _Kind.OTHER
-    return _Kind.GENERATOR if _TRACKER_NAME.search(name) and package != "torch" else _Kind.HOLDER
+    return (
+        _Kind.GENERATOR
+        if Guesses.GENERATOR_TRACKER.search(name) and package != "torch"
+        else _Kind.HOLDER
+    )
 
 
 def state_holder(generator: Any) -> Any:

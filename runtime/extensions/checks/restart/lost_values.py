@@ -29,13 +29,11 @@ from ftrain.runtime.extensions.checks.restart.reads import Attribute
 from ftrain.runtime.extensions.checks.restart.results import UnsavedNote
 from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, advice_for, name_of
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
-from ftrain.runtime.extensions.checks.unsaved.library_objects import (
-    modules_to_read,
-    reads_own_writes,
-)
+from ftrain.runtime.extensions.checks.unsaved.library_objects import modules_to_read
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
 from ftrain.runtime.script.flow.by_name import names_time
+from ftrain.runtime.script.flow.liveness import reads_own_writes
 from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.functions import closure_cells, closure_scope, module_of_function
 from ftrain.runtime.script.guesses import Guesses, is_near_now

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.runtime.extensions.checks.unsaved.library_objects import reads_own_writes
 from ftrain.runtime.script.flow.analysis import STATE_METHODS, ScriptAnalysis
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
 from ftrain.runtime.script.flow.by_name import names_time
+from ftrain.runtime.script.flow.liveness import reads_own_writes
 from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.look import HeldObject, Key, Owner, is_plain, own_classes
 from ftrain.runtime.script.modules import is_scripts

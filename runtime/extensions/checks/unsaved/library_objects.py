@@ -17,11 +17,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftrain._compat import moved_names
 from ftrain.runtime.script.budget import Budget
-from ftrain.runtime.script.flow.liveness import Liveness
-from ftrain.runtime.script.flow.program import Program
+from ftrain.runtime.script.flow.program import modules_of_class
 from ftrain.runtime.script.look import HeldObject, Key, Look
-from ftrain.runtime.script.modules import globals_of, is_scripts
+from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import (
     CONTAINERS,
     GENERATORS,
@@ -156,22 +156,10 @@ def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str
     """The modules that show whether the script's layers use their changed objects only for logs."""
     found: dict[str, Mapping[str, Any]] = {}
     for held in (look.held_objects[key[0]] for key in changed if key in look.held):
-        found |= _modules(type(held.value)) if is_scripts(module_of(type(held.layer))) else {}
+        found |= (
+            modules_of_class(type(held.value)) if is_scripts(module_of(type(held.layer))) else {}
+        )
     return found
 
 
-def reads_own_writes(kind: type, attribute: str) -> bool | None:
-    """Whether a method that changes the attribute has read it first; None if none changes it."""
-    program = Program(_modules(kind).values())
-    name = program.attribute(program.family(kind.__name__), attribute)
-    functions = (one for one in program.scopes if one.name and not one.name.endswith("init__"))
-    calls = map(Liveness(program, ()).of_function, functions)
-    writers = [one for one in calls if name in one.touched]
-    return any(name in one.may_read for one in writers) if writers else None
-
-
-def _modules(kind: type) -> dict[str, Mapping[str, Any]]:
-    """The globals of the modules that define the class and its bases."""
-    names = (name for name in map(module_of, classes(kind)) if name in sys.modules)
-    own = (name for name in names if name.partition(".")[0] not in sys.stdlib_module_names)
-    return {name: globals_of(sys.modules[name]) for name in own}
+__getattr__ = moved_names(__name__)
