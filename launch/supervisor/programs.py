@@ -23,6 +23,7 @@ from ftrain.launch.common.validation.launchers import launcher_of
 from ftrain.launch.common.validation.script import check_program, check_script
 from ftrain.launch.supervisor.found_job import gives_ranks
 from ftrain.launch.supervisor.options import LaunchRequest
+from ftrain.runtime.script.guesses import StartGuesses
 from ftrain.runtime.script.imports import imported_packages
 
 # These start a job even if ftrain's options give the number of ranks.
@@ -35,12 +36,7 @@ _TRL_LAUNCHER_OPTIONS = frozenset(
         *("main_process_ip", "mixed_precision", "multi_gpu", "use_deepspeed", "use_fsdp"),
     )
 )
-_NO_TRAINER = sys.stdlib_module_names | {"torch", "accelerate", "yaml", "click", "dotenv"}
 _NO_PYTHON = re.compile(rb"\x7fELF|#![^\n]*[/ ](ba|da|z)?sh\b")
-_STARTS_PROCESSES = re.compile(
-    rb"\bsubprocess\b|\bos\.(system|exec|spawn)|torch\.distributed\.run|accelerate\.commands"
-    rb"|from torch\.distributed import run\b"
-)
 
 
 def command_of(request: LaunchRequest, config: FtrainConfig) -> list[str]:
@@ -120,10 +116,9 @@ def _is_wrapper(path: str) -> bool:
     """A Python script that starts processes, reads no rank, and imports nothing with a trainer."""
     with suppress(OSError, SyntaxError, ValueError, RecursionError):
         source = Path(path).read_bytes()
-        if not _STARTS_PROCESSES.search(source) or re.search(rb"\b(LOCAL_)?RANK\b", source):
-            return False
-        trains = re.search(rb"\boptim\b|\bimportlib\b|\brunpy\b", source)
-        return not trains and imported_packages(source) <= _NO_TRAINER
+        starts_processes = StartGuesses.STARTS_PROCESSES.search(source)
+        if starts_processes and not StartGuesses.MAY_TRAIN.search(source):
+            return imported_packages(source) <= StartGuesses.PACKAGES_WITHOUT_TRAINER
     return False
 
 

@@ -3,7 +3,7 @@
 :class:`Rules` decide something: which run a launch continues, what is saved, or how it is restored.
 The manual states each of them.  :class:`Guesses` only word or silence a warning, and code that
 decides must not import them, not even through another module.  ``tests/project/test_guesses.py``
-checks both.
+checks both.  :class:`StartGuesses` choose how the launcher starts the script, and no state.
 
 Each comment says what follows if the list is *too wide*, so that it matches a name that it should
 not, and if it is *too narrow*.  Names that Python or a library fixes, such as those of a trainer's
@@ -15,6 +15,7 @@ This module imports neither torch nor the rest of ftrain.
 from __future__ import annotations
 
 import re
+import sys
 import time
 from functools import lru_cache
 
@@ -497,6 +498,33 @@ class Guesses:
     # The parameters of a pipelined model's forward() that get the targets in its check.
     # Too wide or too narrow: the call fails, and a warning says that the model was not checked.
     TARGET_PARAMETERS = ("target", "targets", "labels", "y")
+
+
+class StartGuesses:
+    """What the launcher takes from a script's text, to choose how it starts the script."""
+
+    # Calls and decorators that are taken to have no effect on later imports, by their last name.
+    # The fork server imports libraries in advance up to the first statement with any other call.
+    # Too wide: a library is imported before a call that should have come first.
+    # Too narrow: each restart imports that library again, and takes longer.
+    CALLS_WITHOUT_EFFECT_ON_IMPORTS = _names(
+        """getLogger get_logger TypeVar NewType namedtuple Path auto dataclass field property setter
+        staticmethod classmethod abstractmethod overload override contextmanager cache lru_cache
+        cached_property no_grad inference_mode frozenset tuple float"""
+    )
+
+    # Under --attach, a script is run once, as the command that starts the job, if it has the first
+    # pattern but not the second, and imports only these packages.
+    # Too wide: it is run once, is seen to train, and is then started again as the ranks' program.
+    # Too narrow: a script that starts a job is run as a rank, and the launch is refused.
+    STARTS_PROCESSES = re.compile(
+        rb"\bsubprocess\b|\bos\.(system|exec|spawn)|torch\.distributed\.run|accelerate\.commands"
+        rb"|from torch\.distributed import run\b"
+    )
+    MAY_TRAIN = re.compile(rb"\b((LOCAL_)?RANK|optim|importlib|runpy)\b")
+    PACKAGES_WITHOUT_TRAINER = sys.stdlib_module_names | _names(
+        "torch accelerate yaml click dotenv"
+    )
 
 
 # ---- Rules that combine several lists

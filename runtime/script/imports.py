@@ -24,6 +24,7 @@ from pathlib import Path
 
 from ftrain._compat import moved_names
 from ftrain.comms.host.source_files import FileStamp, is_installed, is_library_file, stamp_file
+from ftrain.runtime.script.guesses import StartGuesses
 from ftrain.runtime.script.source import parse
 from ftrain.runtime.script.syntax import last_name
 
@@ -32,15 +33,6 @@ ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 _START_BYTES = 1 << 19  # of source: about a tenth of a second
 # Under ``-m`` these count as libraries too.  Their ``__init__`` has a call that would end the scan.
 _LIBRARY_PROGRAMS = frozenset({"torchtitan"})
-# Calls and decorators that definitions may use, by the last part of their name.
-_HARMLESS_CALLS = frozenset(
-    {
-        *("getLogger", "get_logger", "TypeVar", "NewType", "namedtuple", "Path", "auto"),
-        *("dataclass", "field", "property", "setter", "staticmethod", "classmethod"),
-        *("abstractmethod", "overload", "override", "contextmanager", "cache", "lru_cache"),
-        *("cached_property", "no_grad", "inference_mode", "frozenset", "tuple", "float"),
-    }
-)
 _ENVIRONMENT_WRITERS = frozenset({"setdefault", "update", "pop", "popitem", "clear"})
 
 
@@ -326,9 +318,10 @@ def _is_names(target: ast.expr) -> bool:
 
 def _is_harmless(expression: ast.AST) -> bool:
     """No effect on later imports, and no look at what they would change."""
+    harmless = StartGuesses.CALLS_WITHOUT_EFFECT_ON_IMPORTS
     return not any(
         last_name(node) in ("environ", "modules")
-        or (isinstance(node, ast.Call) and last_name(node.func) not in _HARMLESS_CALLS)
+        or (isinstance(node, ast.Call) and last_name(node.func) not in harmless)
         for node in ast.walk(expression)
     )
 

@@ -46,7 +46,7 @@ def comments(part):
     return {name: found[name] for name in vars(part) if not name.startswith("__")}
 
 
-@pytest.mark.parametrize("part", [guesses.Rules, guesses.Guesses])
+@pytest.mark.parametrize("part", [guesses.Rules, guesses.Guesses, guesses.StartGuesses])
 def test_every_list_says_what_follows_if_it_is_wrong(part):
     for name, comment in comments(part).items():
         assert "too wide" in comment.lower(), name

@@ -43,7 +43,7 @@ from ftrain.runtime.script.objects import (
     module_of,
     packages_of,
 )
-from ftrain.runtime.script.plain_values import NeedsCodeError, attribute_of, is_config, item_of
+from ftrain.runtime.script.plain_values import NeedsCodeError, attribute_of
 from ftrain.runtime.script.walk import Walk
 
 _OUTPUTS = (
@@ -121,14 +121,10 @@ def _plain_str(value: Any) -> str:
 
 
 def _first_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
-    """Yields a mapping's first items, without those that only the script's code could give."""
+    """Yields a mapping's first items.  It does not call the methods of the script's own class."""
     kind = type(mapping)
     width = _TEXT_BUDGET.width
-    if is_config(mapping):
-        for key in islice(mapping, width):
-            with suppress(NeedsCodeError):
-                yield key, item_of(mapping, key)
-    elif runs_script_code(kind, "items", "__iter__", "__getitem__"):
+    if runs_script_code(kind, "items", "__iter__", "__getitem__"):
         yield from keyed_items(mapping, width)[1]
     else:
         yield from islice(mapping.items(), width)
@@ -148,7 +144,7 @@ def _trainer_attribute(owner: Any, name: str) -> Any:
     """Returns ``owner.name``.  A framework's property may run for that, but not the script's."""
     kind = type(owner)
     getter = name if defines(kind, name) else "__getattr__"
-    if is_config(owner) or runs_script_code(kind, getter, "__getattribute__"):
+    if runs_script_code(kind, getter, "__getattribute__"):
         return attribute_of(owner, name)
     return getattr(owner, name)
 
@@ -176,7 +172,7 @@ def _is_folder_name(name: str) -> bool:
 
 
 def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """The parts of a value that may hold settings, read without running the script's code."""
+    """The parts of a value that may hold settings, read without calling its properties."""
     kind = type(value)
     if name.rpartition(".")[2].startswith("__"):
         return
@@ -184,11 +180,12 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     if "omegaconf" in packages_of(kind) and issubclass(kind, Mapping):
         for key in islice(value, width):
             key_text = _plain_str(key)
-            # Only the wanted values are resolved.  One that is missing, or that needs a resolver
-            # of the script, raises an error and is left out.
+            # Only the wanted values are resolved, because that may call the script's resolver.
+            # Without its result, two experiments' folders would look the same.  A missing value
+            # raises an error, and is left out.
             with suppress(Exception):
                 is_wanted = Rules.OUTPUT_SETTING.search(key_text)
-                part = item_of(value, key) if is_wanted else vars(value)["_content"][key]
+                part = value[key] if is_wanted else vars(value)["_content"][key]
                 yield f"{name}.{key_text}", part
         return
     if issubclass(kind, dict):

@@ -1,4 +1,4 @@
-"""Finding a trainer's loops and its output folder runs none of the script's code."""
+"""Finding a trainer's loops and its output folder calls no method or property of the script."""
 
 from types import SimpleNamespace
 
@@ -15,8 +15,10 @@ def fail(*arguments):
 @pytest.fixture
 def config():
     omega = pytest.importorskip("omegaconf").OmegaConf
-    omega.register_new_resolver("own", lambda: fail())
-    yield omega.create({"lr": 1, "twin": "${lr}", "out_dir": "${own:}", "out_file": "/a/${lr}"})
+    omega.register_new_resolver("own", lambda lr: f"/b/{lr}")
+    yield omega.create(
+        {"lr": 1, "twin": "${lr}", "out_dir": "${own:${lr}}", "out_file": "/a/${lr}"}
+    )
     omega.clear_resolver("own")
 
 
@@ -40,11 +42,11 @@ def test_a_loop_variable_of_the_scripts_class_counts_as_its_base(base, method, v
     assert text_in_loop(type("Own", (base,), {method: fail})(value)) == expected
 
 
-def test_values_that_need_the_scripts_resolver_are_left_out(config):
-    assert text_in_loop(config) == "{lr: 1, twin: 1, out_file: /a/1}"
+def test_a_configuration_has_the_values_that_the_script_reads(config):
+    assert text_in_loop(config) == "{lr: 1, twin: 1, out_dir: /b/1, out_file: /a/1}"
     call = TrainerCall()
     add_outputs(call)
-    assert call.output == "/a/1"
+    assert call.output == "/b/1"
 
 
 def test_a_trainers_folder_does_not_come_from_the_scripts_property():
