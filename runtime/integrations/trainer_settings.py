@@ -42,7 +42,7 @@ def parts_of(trainer: object) -> dict[str, Any]:
     if trainer is not None and is_scripts(type(trainer).__module__):
         return {"trainer": trainer}
     held = getattr(trainer, "__dict__", {})
-    return {name: held[name] for name in ("args", "config", "cfg") if name in held}
+    return {name: held[name] for name in Rules.TRAINER_SETTINGS if name in held}
 
 
 @guarded(FINGERPRINTS)

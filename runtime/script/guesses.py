@@ -6,8 +6,11 @@ decides must not import them, not even through another module.  ``tests/project/
 checks both.  :class:`StartGuesses` choose how the launcher starts the script, and no state.
 
 Each comment says what follows if the list is *too wide*, so that it matches a name that it should
-not, and if it is *too narrow*.  Names that Python or a library fixes, such as those of a trainer's
-hooks, are facts.  They stand next to the code that uses them.
+not, and if it is *too narrow*.  Names that Python or a library fixes, such as ``backward``,
+``sys.exit``, or a trainer's hooks, threads and files, are facts.  They stand next to the code that
+uses them.  So does the pattern by which DiLoCo groups a layer's parameters into one fragment,
+because a protocol module can't import this one
+(``runtime/extensions/replicas/diloco/protocol/schedule.py``).
 
 This module imports neither torch nor the rest of ftrain.
 """
@@ -18,8 +21,14 @@ import re
 import sys
 import time
 from functools import lru_cache
+from typing import ClassVar
 
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+
+# The methods of loggers, of files and of experiment trackers.
+_LEVELS = "debug|info|success|warn|warning|warning_once|info_once|error|exception|critical|log"
+_WRITES = "write|writelines|flush|close"
+_TRACKS = r"log\w*|add_\w+|set_tags?|report_\w+|track|watch|save|finish|flush|close|end_run"
 
 
 def words(name: str) -> set[str]:
@@ -121,6 +130,11 @@ class Rules:
     # Manual: experiments.md, "A run of an earlier release is compared by what that release".
     PERIOD_SETTING = re.compile("steps|epochs|eval|delay|time|interval|every")
 
+    # The attributes that hold the settings of a library's trainer, unless its adapter names them.
+    # Too wide: another object is compared.  Too narrow: a new setting is not noticed.
+    # Manual: names.md, "Holds the settings of a library's trainer".
+    TRAINER_SETTINGS = ("args", "config", "cfg")
+
     # Settings whose text is a path, and is compared in its absolute form.
     # Too wide: a plain text seems to change with the working directory.
     # Too narrow: another spelling of the same path counts as a change.
@@ -214,6 +228,80 @@ class Rules:
     # Too narrow: an edit of such a call is not noticed.
     # Manual: names.md, "A call that trains".
     CALLS_KEPT_IN_DIGEST = _names("train step backward forward fit update")
+
+    # The libraries' loggers and savers, whose calls are left out of the code's digest.  Each entry
+    # has packages, and the end of the path from there to the callee, as in
+    # ``logging.getLogger().info``.  An object's path begins with its class or one of the bases.
+    # Too wide: an edit of such a call is not noticed.
+    # Too narrow: a finished run trains again after an edit of its logging.
+    # Manual: names.md, "A known logger or saver".
+    LOGGERS_AND_SAVERS: ClassVar[dict[str, str]] = {
+        "builtins": rf"print|open\(\)\.({_WRITES})",
+        "sys": rf"(stdout|stderr)\.({_WRITES})",
+        "io|_io|gzip|codecs|tempfile": (
+            rf"(open\(\)|TextIOWrapper|Buffered\w+|\w*File\w*)\.({_WRITES})"
+        ),
+        "pathlib": rf"write_text|write_bytes|mkdir|open\(\)\.({_WRITES})",
+        "os": "makedirs|mkdir|fsync",
+        "csv|_csv": "writerow|writerows|writeheader",
+        "json|pickle|_pickle|yaml|joblib": "dump|safe_dump",
+        "pprint": "pprint|pp",
+        "warnings|_warnings": "warn",
+        "traceback": "print_exc|print_stack",
+        "logging|loguru|absl|structlog": f"{_LEVELS}|setLevel",
+        "accelerate|transformers|datasets|diffusers": rf"get_logger\(\)\.({_LEVELS})",
+        "click|typer": "echo|secho",
+        "rich": r"print|pprint|print_json|log|rule|add_row|Progress(\(\))?\.(update|advance)",
+        "tqdm": r"update|set_postfix\w*|set_description\w*|write|refresh|reset|close",
+        "matplotlib|seaborn": ".+",
+        # Before wandb.init(), its functions are placeholders.
+        "wandb": rf"{_TRACKS}|alert|define_metric|summary\.update|preinit_wrapper",
+        "mlflow|tensorboardX|swanlab|trackio|comet_ml|clearml|aim|dvclive": _TRACKS,
+        "neptune": "append|log|upload",
+        "torch": rf"save|save_state_dict|async_save|SummaryWriter(\(\))?\.({_TRACKS})",
+        "torchvision": "save_image",
+        "numpy": "save|savez|savez_compressed|savetxt",
+        "pandas": "to_csv|to_json|to_parquet",
+        "safetensors": "save_file|save_model",
+        r"\w+": "save_pretrained",
+        "accelerate": rf"print|log|save|save_state|save_model|get_tracker\(\).*\.({_TRACKS})",
+        "transformers": "log|log_metrics|save_metrics|save_model|save_state",
+        "deepspeed": "save_checkpoint|save_16bit_model",
+        "lightning|pytorch_lightning|lightning_fabric|lightning_utilities": (
+            r"print|log|log_dict|save|save_checkpoint|rank_zero_(debug|info|warn)|loggers?\b.+"
+        ),
+        "ftrain": r"Session(\(\))?\.(log|save)",
+    }
+
+    # The packages and methods that a logging function of the script may call for its own variables.
+    # Too wide: an edit of a function that does more than log is not noticed.
+    # Too narrow: a finished run trains again after an edit of its logging.
+    # Manual: names.md, "A known logger or saver".
+    PREPARING_PACKAGES = (
+        *("builtins.", "os.", "pathlib.", "time.", "datetime.", "math."),
+        *("json.", "csv.", "logging.", "matplotlib."),
+    )
+    READING_METHODS = (
+        *("state_dict", "unwrap_model", "item", "items", "tolist", "detach", "cpu", "mean"),
+        *("get", "get_last_lr", "get_rank", "join", "format"),
+    )
+
+    # Further calls that leave the training as it is, in the same form.  They are part of the code's
+    # digest, but a value that reaches only them is not compared.  One that reaches a saver is.
+    # Too wide: a new value is not noticed.  Too narrow: a finished run trains again for it.
+    # Manual: names.md, "A value that reaches only".
+    HARMLESS_CALLS: ClassVar[dict[str, str]] = {
+        "torch": (
+            "barrier|monitored_barrier|synchronize|empty_cache|reset_peak_memory_stats"
+            "|set_sync_debug_mode|SummaryWriter"
+        ),
+        "accelerate": "wait_for_everyone|gather_for_metrics|reduce|init_trackers",
+        "wandb|mlflow|tensorboardX|swanlab|trackio|tqdm|logging": ".+",
+        "lightning|pytorch_lightning|lightning_fabric": "barrier",
+        "gc": "collect",
+        "time": "sleep",
+    }
+    SAVERS = re.compile(r"(save(?!fig)\w*|(pickle|joblib|yaml)\..*dump|to_parquet)$")
 
     # Words in the name of a call that version 0.5.0 left out of its digests.  They are used only to
     # compare with its records, and must never change.
@@ -395,9 +483,15 @@ class Rules:
     # Manual: names.md, "Counts steps".
     SCHEDULE_END = re.compile(r"^T_max$|(total|training|max)_(num_)?steps$")
 
+    # The step of a script's own checkpoint is the last number in its path, but for these endings.
+    # Too wide or too narrow: --resume-from takes another checkpoint for the newest one.
+    # Manual: own_checkpoints.md, "The last number in its name".
+    SUFFIX_WITH_DIGIT = re.compile(r"\.(h5|hdf5|bz2|lz4)$")
+
     # ---- What is shown
 
-    # Names and values among the script's arguments that are hidden in messages and records.
+    # Names and values among the script's arguments that are hidden in messages and records.  The
+    # path of any web address is, because a webhook's path is its secret.
     # Too wide: a printed command has "..." for a plain value.  Too narrow: a secret is shown.
     # Manual: names.md, "Is a secret".
     SECRET_NAME = re.compile(
@@ -409,6 +503,7 @@ class Rules:
         r"(?<=://).*@|(?<=\?)\w+=.*|\b(?:hf_|sk-|gh[opsu]_|xox.-)[\w-]{8,}|[A-Za-z0-9]{32,}",
         re.DOTALL,
     )
+    WEB_PATH = re.compile(r"(https?://[^/\s]+/)\S+")
 
 
 class Guesses:

@@ -42,7 +42,9 @@ def comments(part):
     found = {}
     for paragraph in text.split(f"class {part.__name__}:")[1].split("\n\n"):
         comment = " ".join(re.findall(r"^    # (.*)", paragraph, re.MULTILINE))
-        found |= dict.fromkeys(re.findall(r"^    (\w+) = ", paragraph, re.MULTILINE), comment)
+        found |= dict.fromkeys(
+            re.findall(r"^    (\w+)(?::.*)? = ", paragraph, re.MULTILINE), comment
+        )
     return {name: found[name] for name in vars(part) if not name.startswith("__")}
 
 

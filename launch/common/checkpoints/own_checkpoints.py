@@ -18,9 +18,9 @@ from ftrain.checkpoint.storage.unfinished_saves import is_unfinished
 from ftrain.comms.errors import UsageError
 from ftrain.comms.protocol.messages import OwnCheckpoint
 from ftrain.configs.schema import LaunchConfig
+from ftrain.runtime.script.guesses import Rules
 
 _WHOLE_NUMBER = re.compile(r"(?<![0-9])(?<![0-9]\.)[0-9]++(?!\.[0-9])")  # 0.25 is a metric
-_SUFFIX_WITH_DIGIT = re.compile(r"\.(h5|hdf5|bz2|lz4)$")
 _TAIL_BYTES = 64 * 1024  # a zip archive ends with the checksums of its entries
 _VISIBLE_TIMEOUT_S = 60.0  # NFS caches a directory for that long by default
 _POLL_S = 2.0
@@ -41,7 +41,7 @@ def find_matches(launch: LaunchConfig) -> list[OwnCheckpoint]:
             continue
         if path.encode(errors="replace").decode() != path:
             raise UsageError(f"--resume-from matches {path!a}, which is not UTF-8: rename it")
-        numbers = re.findall("[0-9]+", _SUFFIX_WITH_DIGIT.sub("", path[len(root) :]))
+        numbers = re.findall("[0-9]+", Rules.SUFFIX_WITH_DIGIT.sub("", path[len(root) :]))
         with suppress(FileNotFoundError):  # a dangling link
             step = str(int(numbers[-1])) if numbers else ""
             matches.append(OwnCheckpoint(path, step, _modified_ns(path, rewritten=not numbers)))

@@ -14,7 +14,6 @@ _NAME = re.compile(r"--?[A-Za-z][\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
 _SECRET_FIELD = re.compile(
     rf"{Rules.SECRET_NAME.pattern}[\w'\" -]*[:=]", re.IGNORECASE
 )  # as in JSON
-_WEB_PATH = re.compile(r"(https?://[^/\s]+/)\S+")  # a webhook's path is its secret
 
 
 def without_secrets(arguments: Sequence[str]) -> list[str]:
@@ -65,7 +64,7 @@ def difference_text(before: Sequence[str], after: Sequence[str]) -> str:
 
 
 def _value(text: str) -> str:
-    text = _WEB_PATH.sub(rf"\1{_HIDDEN}", Rules.SECRET_TEXT.sub(_HIDDEN, text))
+    text = Rules.WEB_PATH.sub(rf"\1{_HIDDEN}", Rules.SECRET_TEXT.sub(_HIDDEN, text))
     return _HIDDEN if _SECRET_FIELD.search(text) else text
 
 

@@ -28,77 +28,13 @@ from ftrain.runtime.script.objects import attributes, class_members, class_name,
 from ftrain.runtime.script.source import File, definitions_of, file_of
 from ftrain.runtime.script.syntax import chain, last_name, nodes_in
 
-_LEVELS = "debug|info|success|warn|warning|warning_once|info_once|error|exception|critical|log"
-_WRITES = "write|writelines|flush|close"
-_TRACKS = r"log\w*|add_\w+|set_tags?|report_\w+|track|watch|save|finish|flush|close|end_run"
-# The known loggers and savers.  The packages, and the end of the path from there to the callee, as
-# in ``logging.getLogger().info``.  An object's path begins with its class or one of the bases.
-_KNOWN = {
-    "builtins": rf"print|open\(\)\.({_WRITES})",
-    "sys": rf"(stdout|stderr)\.({_WRITES})",
-    "io|_io|gzip|codecs|tempfile": rf"(open\(\)|TextIOWrapper|Buffered\w+|\w*File\w*)\.({_WRITES})",
-    "pathlib": rf"write_text|write_bytes|mkdir|open\(\)\.({_WRITES})",
-    "os": "makedirs|mkdir|fsync",
-    "csv|_csv": "writerow|writerows|writeheader",
-    "json|pickle|_pickle|yaml|joblib": "dump|safe_dump",
-    "pprint": "pprint|pp",
-    "warnings|_warnings": "warn",
-    "traceback": "print_exc|print_stack",
-    "logging|loguru|absl|structlog": f"{_LEVELS}|setLevel",
-    "accelerate|transformers|datasets|diffusers": rf"get_logger\(\)\.({_LEVELS})",
-    "click|typer": "echo|secho",
-    "rich": r"print|pprint|print_json|log|rule|add_row|Progress(\(\))?\.(update|advance)",
-    "tqdm": r"update|set_postfix\w*|set_description\w*|write|refresh|reset|close",
-    "matplotlib|seaborn": ".+",
-    # Before wandb.init(), its functions are placeholders.
-    "wandb": rf"{_TRACKS}|alert|define_metric|summary\.update|preinit_wrapper",
-    "mlflow|tensorboardX|swanlab|trackio|comet_ml|clearml|aim|dvclive": _TRACKS,
-    "neptune": "append|log|upload",
-    "torch": rf"save|save_state_dict|async_save|SummaryWriter(\(\))?\.({_TRACKS})",
-    "torchvision": "save_image",
-    "numpy": "save|savez|savez_compressed|savetxt",
-    "pandas": "to_csv|to_json|to_parquet",
-    "safetensors": "save_file|save_model",
-    r"\w+": "save_pretrained",
-    "accelerate": rf"print|log|save|save_state|save_model|get_tracker\(\).*\.({_TRACKS})",
-    "transformers": "log|log_metrics|save_metrics|save_model|save_state",
-    "deepspeed": "save_checkpoint|save_16bit_model",
-    "lightning|pytorch_lightning|lightning_fabric|lightning_utilities": (
-        r"print|log|log_dict|save|save_checkpoint|rank_zero_(debug|info|warn)|loggers?\b.+"
-    ),
-    "ftrain": r"Session(\(\))?\.(log|save)",
-}
 _LIGHTNING = ("lightning.", "pytorch_lightning.")
 _HOOK_PARAMETERS = {"trainer": "lightning.Trainer", "pl_module": "lightning.LightningModule"}
 # Classes of these packages set no attribute on their own.
 _PASSIVE = ("argparse.", "types.", "abc.", "typing.", "torch.nn.")
-# What a logging function may call for its local variables.
-_PREPARING = (
-    *("builtins.", "os.", "pathlib.", "time.", "datetime.", "math."),
-    *("json.", "csv.", "logging.", "matplotlib."),
-)
-_READING_METHODS = {
-    *("state_dict", "unwrap_model", "item", "items", "tolist", "detach", "cpu", "mean"),
-    *("get", "get_last_lr", "get_rank", "join", "format"),
-}
-# Further calls that leave the training as it is: they wait, free memory, collect numbers from the
-# ranks, or belong to a tracker.  Unlike the calls above, they are part of the code's digest.
-_HARMLESS = {
-    "torch": (
-        "barrier|monitored_barrier|synchronize|empty_cache|reset_peak_memory_stats"
-        "|set_sync_debug_mode|SummaryWriter"
-    ),
-    "accelerate": "wait_for_everyone|gather_for_metrics|reduce|init_trackers",
-    "wandb|mlflow|tensorboardX|swanlab|trackio|tqdm|logging": ".+",
-    "lightning|pytorch_lightning|lightning_fabric": "barrier",
-    "gc": "collect",
-    "time": "sleep",
-}
-# The savers among the known calls.  What they write may be the result that a launch is for.
-_SAVER = re.compile(r"(save(?!fig)\w*|(pickle|joblib|yaml)\..*dump|to_parquet)$")
 # The functions and methods that only return a result, unless their name says that they write.
-_COMPUTING_PACKAGES = (*_PREPARING, "statistics.", "numpy.", "torch.", "psutil.")
-_COMPUTING_METHODS = {*_READING_METHODS, *dir(torch.Tensor), *dir(str), *dir(dict)}
+_COMPUTING_PACKAGES = (*Rules.PREPARING_PACKAGES, "statistics.", "numpy.", "torch.", "psutil.")
+_COMPUTING_METHODS = {*Rules.READING_METHODS, *dir(torch.Tensor), *dir(str), *dir(dict)}
 _CHANGING_BUILTINS = ("next", "setattr")
 # How many variables and calls are followed in a row.
 _DEPTH_MAX = 12
@@ -153,7 +89,7 @@ _ANYTHING = _Library()
 
 @lru_cache(4096)
 def _is_known(path: str) -> bool:
-    return _is_listed(path, _KNOWN)
+    return _is_listed(path, Rules.LOGGERS_AND_SAVERS)
 
 
 def _is_listed(path: str, table: Mapping[str, str]) -> bool:
@@ -265,9 +201,9 @@ class Names:
 
     def _prepares(self, call: ast.Call) -> bool:
         """Whether a call only makes a text, a path or a copy, as a logging function needs them."""
-        if isinstance(call.func, ast.Attribute) and call.func.attr in _READING_METHODS:
+        if isinstance(call.func, ast.Attribute) and call.func.attr in Rules.READING_METHODS:
             return True
-        return self._is_from(call.func, _PREPARING)
+        return self._is_from(call.func, Rules.PREPARING_PACKAGES)
 
     def _is_from(self, function: ast.expr, packages: tuple[str, ...]) -> bool:
         return all(
@@ -517,9 +453,9 @@ def _is_logger(callee: _Meaning) -> bool:
 
 def _is_harmless(callee: _Meaning) -> bool:
     paths = callee.paths if isinstance(callee, _Library) else ()
-    if any(_is_listed(path, _HARMLESS) for path in paths):
+    if any(_is_listed(path, Rules.HARMLESS_CALLS) for path in paths):
         return True
-    return _is_logger(callee) and not any(map(_SAVER.search, paths))
+    return _is_logger(callee) and not any(map(Rules.SAVERS.search, paths))
 
 
 def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
