@@ -1,6 +1,5 @@
 """Which of a script's imports the fork server may preload."""
 
-import ast
 import json
 import shutil
 import subprocess
@@ -14,6 +13,7 @@ from serving import Serving
 from ftrain.comms.transport.local import pair
 from ftrain.launch.worker.messages import InterruptLateImports, LateImports, Preload, ServerReady
 from ftrain.launch.worker.preloader import Preloader
+from ftrain.runtime.script import imports
 from ftrain.runtime.script.imports import Import, SetVariable, scan_script
 
 LAZY = """
@@ -138,9 +138,9 @@ def test_start_parses_the_same_few_files_of_a_clone_of_any_size(tmp_path, monkey
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     parsed = []
-    parse = ast.parse
+    parse = imports.parse
     with monkeypatch.context() as counting:
-        counting.setattr(ast, "parse", lambda source: parsed.append(source) or parse(source))
+        counting.setattr(imports, "parse", lambda source: parsed.append(source) or parse(source))
         order = Preload((str(tmp_path / "train.py"),), False, (), 99)
         preloader = Preloader(order, str(tmp_path), id)
         preloader.run()
