@@ -1,4 +1,9 @@
-"""The state of a rank at a step boundary: what a snapshot holds, and how it is loaded."""
+"""The state of a rank at a step boundary: what a snapshot holds, and how it is loaded.
+
+A *description* of a boundary is a list of the live tensors and a copy of all other state.  That
+other state is called ``small``.  A *quick* description reuses the previous list of tensors without
+checking it.  The *registered* objects are those that the script has passed to its Session.
+"""
 
 from __future__ import annotations
 
@@ -148,9 +153,10 @@ class RunState:
 
     @contextmanager
     def showing_step(self, step: int) -> Iterator[None]:
-        """Make ``session.step`` show boundary ``step`` to the script's code in the block.
+        """Make ``session.step`` report boundary ``step`` instead of the current one, in the block.
 
-        The script's code can't be passed a step, as ftrain's own is.  :attr:`step` does not change.
+        ftrain's own code takes the step as an argument, but the script's code can only read
+        ``session.step``.  :attr:`step` does not change.
         """
         self._shown_step = step
         try:
@@ -159,7 +165,11 @@ class RunState:
             self._shown_step = None
 
     def follow_trainer(self, step: int) -> None:
-        """Continue the step count from ``step``, the last one of another run or trainer."""
+        """Set :attr:`step` to the last step of an earlier run or trainer in the run directory.
+
+        The snapshot of ``step`` is marked as inherited.  The restored state of the checks (loss
+        spikes, overflows and the inventory) is dropped.  A ``step`` of 0 changes nothing.
+        """
         if step:
             if self.restored_left is not None and self.restored_left["step"] == self.step:
                 self.restored_left = self.restored_left | {"step": step}
@@ -170,7 +180,16 @@ class RunState:
             self.restored_inventory = None
 
     def follow_size(self, small: Mapping[str, Any], own_step: int, *, in_launch: bool) -> None:
-        """Adapt the limits and schedules to the number of ranks, before ``small`` is restored."""
+        """Load the history of resizes from ``small``, and adapt to the current number of ranks.
+
+        This shifts ``total_steps`` and ``total_updates``, and passes the resize on to the
+        hyperparameters.  Call it before ``small`` is restored.
+
+        Args:
+            small: the non-tensor state of the snapshot.
+            own_step: the steps that this Session had completed in that snapshot.
+            in_launch: this is a restart within the launch that saved the snapshot.
+        """
         old_step_shift, old_update_shift = self.sizes.size.shifts
         self.sizes.load(small, own_step, in_launch=in_launch)
         self.training.hyperparameters.resize = self.sizes.resize
@@ -181,7 +200,10 @@ class RunState:
             self.total_updates += update_shift - old_update_shift
 
     def end_at(self, own_step: int) -> None:
-        """Move ``total_steps`` to ``own_step``, which a trainer has calculated after a resize."""
+        """Move ``total_steps`` so that this Session ends after ``own_step`` steps of its own.
+
+        A trainer calculates that number after a resize.  The history of resizes records the shift.
+        """
         assert self.total_steps is not None
         added_steps = own_step + self.step_offset - self.total_steps
         step_shift, update_shift = self.sizes.size.shifts
@@ -190,25 +212,25 @@ class RunState:
 
     @property
     def finished(self) -> bool:
-        """Whether ``total_steps`` or ``total_updates`` are done."""
+        """Whether the run has reached ``total_steps`` or ``total_updates``."""
         # Every step reads this several times, so it avoids a call of finished_at().
         if self.total_updates is not None and self.known_updates() >= self.total_updates:
             return True
         return self.total_steps is not None and self.step >= self.total_steps
 
     def finished_at(self, step: int) -> bool:
-        """Return what :attr:`finished` is at boundary ``step``, with the updates so far."""
+        """Whether ``step`` reaches ``total_steps``, or the updates so far reach their limit."""
         if self.total_updates is not None and self.known_updates() >= self.total_updates:
             return True
         return self.total_steps is not None and step >= self.total_steps
 
     @property
     def has_limit(self) -> bool:
-        """Whether a number of steps or updates ends the run, and not only its data."""
+        """Whether ``total_steps`` or ``total_updates`` is set."""
         return self.total_steps is not None or self.total_updates is not None
 
     def known_updates(self) -> int:
-        """Return :attr:`updates`, or raise StateError if the run's first checkpoints lacked it."""
+        """Return :attr:`updates`; raise StateError if the run began before ftrain counted them."""
         if self.updates is None:
             raise StateError(
                 "this run was started by a version of ftrain that did not count optimizer updates, "
@@ -282,7 +304,11 @@ class RunState:
         return self.described
 
     def confirms(self, boundary: Boundary) -> bool:
-        """Whether ``boundary`` lists the right tensors.  A quick one has reused an older list."""
+        """Whether the tensors that ``boundary`` lists are still those of the registered objects.
+
+        A full description is always confirmed.  A quick one has reused an older list, so this looks
+        at the live objects, and returns False if a tensor or a module was added, replaced or freed.
+        """
         if not boundary.is_quick:
             return True
         try:
@@ -292,7 +318,11 @@ class RunState:
         return self.training.layout_changes == boundary.layout_changes
 
     def followed(self, boundary: Boundary) -> Boundary:
-        """Return ``boundary`` with each tensor that the script has moved at its new place."""
+        """Return ``boundary`` with its references to freed tensors replaced by the live tensors.
+
+        A tensor's memory is freed when the script moves it, for example to another device.  Its
+        replacement has the same name, shape and dtype.  A tensor without one is left as it is.
+        """
         if not any(tensor.gone for tensor in boundary.tensors):
             return boundary
         identity = attrgetter("name", "shape", "dtype")
@@ -308,7 +338,7 @@ class RunState:
         return replace(boundary, tensors=tensors)
 
     def discard_step(self) -> None:
-        """Drop the gradients and the description, before a restore over the live state."""
+        """Drop all gradients and :attr:`described`, before a restore overwrites the live state."""
         self.described = None
         for parameter in self.training.named_parameters().values():
             parameter.grad = None
@@ -316,7 +346,12 @@ class RunState:
     def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
         """Load a snapshot's non-tensor state, after the registered objects have been restored.
 
-        ``note`` shows the user how this run differs from the saved one.
+        This covers the step and update counts, the script's own values and the state of the checks.
+        The RNG state is only stored, for :meth:`continue_random`.  If ``small`` stands for imported
+        weights, nothing is loaded.
+
+        ``note`` is called with each message for the user on how this run differs from the saved
+        one.
         """
         rank = self.training.rank
         if IMPORTED in small:
@@ -378,7 +413,11 @@ class RunState:
             note("the saved run has no loss scale, so the GradScaler starts at its initial one")
 
     def continue_random(self, position: DataPosition) -> None:
-        """Give the generators their restored states.  All ranks call it as the loop starts."""
+        """Set the random number generators to their restored states, and clear :attr:`random`.
+
+        After a resize some generators get new seeds, also those of the data in ``position``.  All
+        ranks call this as the loop starts.
+        """
         assert self.random is not None
         self.seeding.regroup_data(position)
         random, self.epoch_random = self.seeding.regroup(self.random, self.epoch_random)
@@ -386,7 +425,11 @@ class RunState:
         self.random = None
 
     def _note_differences(self, small: Mapping[str, Any]) -> None:
-        """Record how this run differs from the saved one, for the restart check."""
+        """Add to ``NOTES`` how this run differs from the saved one, for the restart check.
+
+        If this rank saved ``small``, its inventory of the script's values is kept for that check
+        too.
+        """
         training = self.training
         rank, world_size = small["world"]
         if "inventory" in small and rank == training.rank:
@@ -403,7 +446,11 @@ class RunState:
             NOTES.append(Note(Severity.CHANGED, "the loss scale"))
 
     def load_buckets(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
-        """Restore DDP's bucket layout.  It is a collective, which follows :meth:`load`."""
+        """Restore DDP's gradient bucket layout, if the rank and the world size are as saved.
+
+        If the layout does not fit, ``note`` gets a warning for the user.  This is a collective, so
+        all ranks call it, after :meth:`load`.
+        """
         same_ranks = small.get("world") == [self.training.rank, self.training.world_size]
         if same_ranks and not self.ddp.restore(small["buckets"]):
             NOTES.append(Note(Severity.POSSIBLE, "DDP's bucket layout"))
@@ -416,11 +463,17 @@ class RunState:
     def load_from_peer(
         self, encoded: bytes, group: int, *, optimizer_state: bool = True, alike: bool = True
     ) -> Mapping[str, Any]:
-        """Take all but the tensors from another replica group; returns its strategy's state.
+        """Load another replica group's non-tensor state, and return its replica strategy's state.
 
-        Without ``optimizer_state`` the optimizers keep theirs, and take only the hyperparameters.
-        Unless the groups are ``alike``, the state is that of the other's rank 0, and says nothing
-        about how much of its own data this group has read.
+        This rank derives an RNG state of its own from the other's, and adjusts its data position.
+
+        Args:
+            encoded: the other group's encoded non-tensor state.
+            group: the number of this rank's replica group, which goes into the derived RNG state.
+            optimizer_state: if False, the optimizers keep their state and take only the
+                hyperparameters.
+            alike: the two groups are set up alike.  If False, the state is that of the other
+                group's rank 0, and says nothing about how much of its own data this group has read.
         """
         small = decode_tree(encoded, self.training.device)
         for name, value in self.training.objects.items():
@@ -449,7 +502,8 @@ class RunState:
     def _load_own(self, small: Mapping[str, Any], derive: Callable[[Any], Any] | None) -> None:
         """Load the state that differs between ranks: the RNG state and the script's own values.
 
-        If ``small`` is another rank's, ``derive`` turns its RNG state into one that no other has.
+        Those values are ``session.state`` and the ones given to ``ftrain.keep``.  If another rank
+        saved ``small``, ``derive`` turns its RNG state into one that is unique to this rank.
         """
 
         def own(random: Any) -> Any:
@@ -463,7 +517,7 @@ class RunState:
         KEPT.load(small.get("kept", {}), self.training.device)
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
-        """Load the counts of steps and updates."""
+        """Load the counts of steps and updates, and tell the loss watch of the restored step."""
         self.step = small["step"]
         # An optimizer's own count can't stand in: it leaves out what a GradScaler has skipped.
         self.updates = small.get("updates", None if self.step else 0)
@@ -477,8 +531,8 @@ class RunState:
 class Boundary:
     """The description of a step boundary: its live tensors, and a copy of all other state.
 
-    The tensors are not copied, so it must be dropped before an optimizer steps.  Whether it can
-    still be saved is tracked by the state machine in ``step/protocol/boundaries.py``.
+    The tensors are not copied, so a ``Boundary`` must be dropped before an optimizer steps.  The
+    state machine in ``step/protocol/boundaries.py`` tracks whether it can still be saved.
     """
 
     # What a snapshot gets.  ``collectives`` is how many the rank had enqueued; -1 if unknown.
@@ -507,10 +561,10 @@ class Boundary:
         collectives: int,
         counted: bool,
     ) -> Boundary:
-        """Make the full description of the boundary that has just been reached.
+        """Make a full ``Boundary`` from the arguments and the tensors' current version counters.
 
-        ``counted``: rely on torch's version counters, which miss writes through ``.data`` and may
-        differ between ranks.
+        ``counted`` allows :meth:`stands` to rely on those counters.  They miss writes through
+        ``.data``, and may differ between ranks.
         """
         writes = _writes(tensors) if counted else None
         return cls(step, tensors, small, collectives, writes, write_counts(tensors))
@@ -532,7 +586,11 @@ class Boundary:
         return self.layout_changes is not None
 
     def written(self) -> str:
-        """Return the name of a tensor that was freed or written to since the boundary, or ""."""
+        """Return the name of a tensor that was freed or written to since the boundary, or "".
+
+        A quick description sees only writes to its ``witnesses``.  If ``writes`` is set, writes to
+        tensors that no optimizer owns are left to :meth:`stands`.
+        """
         for tensor in self.tensors:
             if tensor.gone:
                 return tensor.name
@@ -544,11 +602,14 @@ class Boundary:
         return ""
 
     def stands(self, step: int, inside: bool, *, frozen: bool = False) -> bool:
-        """Whether the tensors that no optimizer owns, such as buffers, are known to be unchanged.
+        """Whether the tensors that no optimizer owns are known to be as they were at the boundary.
+
+        This holds if no step has begun since, if there are no such tensors, or if their version
+        counters are in ``writes`` and have not changed.
 
         Args:
             step: the steps that the rank has completed by now.
-            inside: whether it has begun the next one.
+            inside: whether the rank has begun the next step.
             frozen: count frozen parameters as unchanged, because the caller asks :meth:`written`.
         """
         if self.step == step and not inside:

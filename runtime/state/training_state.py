@@ -1,8 +1,16 @@
-"""What a version of a training job consists of, read from and written to live objects.
+"""Reads the state of a rank's models, optimizers and other registered objects, and loads it back.
 
-Two kinds of state: tensors (parameters, optimizer state, and what nested.py finds in other values)
-are copied one by one, and it is said of each when it changes; everything else is *small* and is
-taken at the boundary as one tree of plain values.
+The state has two parts:
+    Tensors: parameters, optimizer state, and *nested* tensors, which ``nested.py`` finds inside
+        other values such as a ``state_dict``.  They are copied one by one, and each is marked with
+        when it may change (``Changes``).
+    The *small tree*: everything else.  It is taken at the step boundary as one tree of plain
+        values, in which references stand for the nested tensors.
+
+The *layout* is the cached list of the parameters and the optimizer state.  A *holding* says where a
+rank's shard lies in the global tensor, and which ranks hold the same bytes.  A *share* is the
+string that names such a set of ranks.  An *inner* optimizer is one that a registered optimizer
+wraps.
 """
 
 from __future__ import annotations
@@ -80,7 +88,10 @@ class Stateful(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StateLayout:
-    """Where the tensors are.  It keeps no GPU memory allocated."""
+    """The list of a rank's parameters and optimizer state tensors, and where their memory is.
+
+    Except during a restore, a layout does not keep that memory allocated on the GPU.
+    """
 
     tensors: tuple[StateTensor, ...]  # parameters first, in an order that all ranks share
     skeleton: bytes  # encoded: parameter names and the optimizers' tensors, without their bytes
@@ -92,11 +103,12 @@ class StateLayout:
 
 
 class TrainingState:
-    """The registered objects of one rank.
+    """Captures and restores the state of the objects that one rank has passed to its Session.
 
-    ``models`` and ``optimizers`` map a name to the object; ``objects`` are anything else with
-    ``state_dict``/``load_state_dict``, or lists or dicts of such.  Raises :class:`SessionError` for
-    objects without state.
+    ``models`` and ``optimizers`` map a name to the object.  ``objects`` are anything else with
+    ``state_dict``/``load_state_dict``, or lists or dicts of such; one without those methods raises
+    :class:`SessionError`.  With ``override_hyperparameters``, hyperparameters that were edited in
+    the script win over the saved ones.  Frameworks such as DeepSpeed and Megatron have subclasses.
     """
 
     owner = Owner()
@@ -121,8 +133,10 @@ class TrainingState:
             not type(o).__module__.startswith("torch.optim.") for o in optimizers.values()
         )
         self.overrides = override_hyperparameters
-        self._entries: Mapping[str, Any] = {}  # for finish_load()
-        self._waiting: dict[str, Any] = {}  # likewise: objects' states with unfilled tensors
+        # These wait for finish_load(): the entries of custom ``state_dict`` methods, and the states
+        # of objects whose tensors are not filled yet.
+        self._entries: Mapping[str, Any] = {}
+        self._waiting: dict[str, Any] = {}
         self._inserted: list[StateTensor] = []  # the nested tensors of the state being loaded
         self._saved_per_rank: frozenset[str] | None = None  # while a state is being loaded
         self._extraction = Extraction(rank, world_size)  # of the newest small tree
@@ -138,9 +152,9 @@ class TrainingState:
         self.world_size = world_size
         self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
         self.defers_reading = False  # the newest small tree has values that packing it would read
-        self.comparisons = 0  # of DDP's replicas, in this run
-        self.unequal = Unequal.NOTHING  # what they found
-        self.layout_changes = 0  # that layout() has found, in the tensors or the modules
+        self.comparisons = 0  # how often this run has compared DDP's replicas
+        self.unequal = Unequal.NOTHING  # what those comparisons found to differ
+        self.layout_changes = 0  # how often layout() has found changed tensors or modules
         self._layout: StateLayout | None = None
         # FSDP version 1 moves its parameters within a step.
         self._sample_suffices = not fsdp1_units(self.models.values())
@@ -148,7 +162,7 @@ class TrainingState:
         self._holdings: dict[int, Holding] = {}
         self._names: dict[int, str] = {}
         self._modules = {name: Modules(model) for name, model in self.models.items()}
-        # How many the script gave an optimizer in its set-up.
+        # The number of parameter groups that the script gave each optimizer in its set-up.
         self._groups = {name: len(o.param_groups) for name, o in self._with_inner().items()}
         self._parameters: list[torch.Tensor] = []  # once each; in an order that all ranks share
         self._descriptions = b""  # of the models, for exports; encoded
@@ -164,21 +178,30 @@ class TrainingState:
 
     @property
     def data_place(self) -> tuple[int, int]:
-        """This rank's number among those that read different data, and how many they are."""
+        """The data-parallel rank and world size, which decide what data this rank reads.
+
+        Here they are the plain rank and world size; a framework's subclass may return others.
+        """
         return self.rank, self.world_size
 
     @cached_property
     def batch_group(self) -> BatchGroup:
-        """The ranks that share this rank's batches."""
+        """The group of ranks that work on the same batches as this rank."""
         return batch_group_of(self.models.values(), self.rank, self.world_size)
 
     def wrappers(self) -> list[Any]:
-        """A framework's objects that a restore sets through the registered ones."""
+        """Return a framework's objects that are restored indirectly, through the registered ones.
+
+        The check for unsaved state counts them as saved.  Plain PyTorch has none.
+        """
         return []
 
     def hookable(self) -> list[torch.optim.Optimizer]:
-        """The optimizers to put step hooks on.  A wrapper that did not call ``Optimizer.__init__``
-        runs no hooks, so those inside of it stand in."""
+        """Return the optimizers on which ftrain should register its step hooks.
+
+        A wrapper that did not call ``Optimizer.__init__`` runs no hooks, so its inner optimizers
+        are returned in its place.  Raises :class:`SessionError` if none of them runs hooks either.
+        """
         found = []
         for name, optimizer in self.optimizers.items():
             inner = filter(_has_hooks, inner_optimizers(name, optimizer).values())
@@ -192,7 +215,10 @@ class TrainingState:
         return found
 
     def saves(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Whether its state is that of a registered optimizer, or of one inside of it."""
+        """Whether snapshots include the state of ``optimizer``.
+
+        They do if it is registered, is inside a registered optimizer, or shares its state with one.
+        """
         for name, one in self.objects.items():  # torchtitan's EMA is an Optimizer
             is_optimizer = isinstance(one, torch.optim.Optimizer)
             if is_optimizer and optimizer in (one, *inner_optimizers(name, one).values()):
@@ -205,14 +231,21 @@ class TrainingState:
         return [parameter for parameter in self._parameters if id(parameter) in trained]
 
     def add_trained(self, parameters: set[int]) -> None:
-        """An optimizer that is hooked but not registered trains the parameters with these ids."""
+        """Record that an unregistered optimizer trains the parameters with these ``id()`` values.
+
+        That optimizer has ftrain's step hooks, so the parameters now count as changing only in an
+        optimizer step.  If any of them is new, the layout is rebuilt at its next use.
+        """
         if not parameters <= self._also_trained:
             self._also_trained, self._layout = self._also_trained | parameters, None
 
     def topology(self, saved_names: Mapping[str, str] | None = None) -> str:
-        """Names, global shapes and types of the parameters, as 32 hex characters: equal for any
-        number of ranks and any way to lay them out, different for another model.
-        ``saved_names``: what a saved run calls some of them."""
+        """Return a hash of the parameters' names, global shapes and dtypes, as 32 hex characters.
+
+        The hash identifies the model, whatever the number of ranks and the sharding.
+        ``saved_names`` maps some parameters' names to those in a saved run, which are hashed
+        instead.
+        """
         digest = hashlib.blake2b(digest_size=16)
         for parameter in self._parameters:
             name = self._names[id(parameter)]
@@ -225,7 +258,10 @@ class TrainingState:
         return {self._names[id(parameter)]: parameter for parameter in self._parameters}
 
     def local_parameters(self) -> Iterator[tuple[torch.Tensor, StateTensor]]:
-        """Each parameter with this rank's shard of it, or with each part of a quantized one."""
+        """Yield each parameter together with a ``StateTensor`` for this rank's shard of it.
+
+        A parameter that wraps several tensors, such as a quantized one, is yielded once for each.
+        """
         in_groups = self._trained() | self._also_trained
         for parameter in self._parameters:
             changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
@@ -240,8 +276,10 @@ class TrainingState:
                 yield parameter, StateTensor(name, local, holding.key, holding.place, changes)
 
     def attach(self, prefix: str, tensors: Sequence[StateTensor], signature: str) -> None:
-        """Add ftrain's own tensors, named ``prefix/…``, to every snapshot.  They are restored only
-        from one that was saved with the same ``signature``."""
+        """Add ftrain's own ``tensors``, whose names begin with ``prefix/``, to every snapshot.
+
+        They are restored only from a snapshot that was saved with the same ``signature``.
+        """
         self._attached[prefix], self._layout = (tensors, signature), None
 
     def restored(self, prefix: str) -> bool:
@@ -249,7 +287,11 @@ class TrainingState:
         return f"{prefix}/" not in self._unsaved
 
     def end_set_up(self) -> str:
-        """Freeze and unfreeze what the restored run had in training; returns a notice of that."""
+        """Mark the end of the script's set-up, and apply the restored ``requires_grad`` flags.
+
+        Parameters that the saved run froze or unfroze during training are set that way again.
+        Returns a notice of this for the user, or "" if no flag has changed.
+        """
         if not (applied := self.trainable.end_set_up()):
             return ""
         self._layout = None
@@ -260,7 +302,11 @@ class TrainingState:
     # ---- capture
 
     def layout(self) -> StateLayout:
-        """The tensors as they are now; the same object as last time while nothing moved."""
+        """Return the current layout, and rebuild it first if a tensor was added, replaced or moved.
+
+        Otherwise the result is the same object as last time.  A rebuild or a changed module
+        increments :attr:`layout_changes`.
+        """
         before, seemed_current = self._layout, self.layout_seems_current()
         exchanged = [name for name, modules in self._modules.items() if modules.changed()]
         if exchanged:
@@ -272,13 +318,17 @@ class TrainingState:
             self._find_inner()
         layout, allocated = self._layout, all(map(call, self._storages))
         if layout is None or not allocated or not layout.places.unmoved(self._watched()):
-            layout = self._lay_out()  # some optimizers exchange their tensors
-            if self._saved_per_rank is None:  # a weight whose fill was skipped allows no new view
+            # Some optimizers replace their state tensors with new ones.
+            layout = self._lay_out()
+            # During a load the references stay strong: a weight whose initialization was skipped
+            # allows no new view.
+            if self._saved_per_rank is None:
                 layout = replace(layout, tensors=tuple(weakened(layout.tensors)))
             self._layout, self._storages = layout, storages_of(layout.tensors)
         if exchanged or layout is not before:
             self.layout_changes += 1
-            self._witnesses = (), ()  # they would keep replaced tensors allocated
+            # The old witnesses would keep replaced tensors allocated.
+            self._witnesses = (), ()
             if seemed_current:
                 self._sample_suffices = False
         return layout
@@ -286,7 +336,7 @@ class TrainingState:
     def layout_seems_current(self) -> bool:
         """Whether a sample of the tensors suggests that :meth:`layout` would find no change.
 
-        Always False once a sample has missed one.
+        The result is always False under FSDP version 1, and once a sample has missed a change.
         """
         if self._layout is None or not self._sample_suffices:
             return False
@@ -294,7 +344,10 @@ class TrainingState:
         return allocated and self._layout.places.seem_unmoved(self._watched())
 
     def expected(self) -> tuple[StateTensor, ...]:
-        """The tensors as they will be after the first step; those that it makes have no memory."""
+        """Return the tensors that a snapshot will have after the first optimizer step.
+
+        Optimizer state that does not exist yet is represented by meta tensors.
+        """
         layout = self.layout()
         ahead: list[StateTensor] = []
         for name, optimizer in self._optimizers.items():
@@ -307,11 +360,15 @@ class TrainingState:
     def describe(
         self, keeps_tensors: Callable[[Any], bool] = lambda value: False, *, quick: bool = False
     ) -> tuple[tuple[StateTensor, ...], dict[str, Any]]:
-        """All tensors, as the same object as last time while nothing moved, and the small tree.
+        """Return all live tensors that a snapshot must copy, and the small tree.
 
-        ``keeps_tensors``: whether a registered object's plain tensors stay in the small tree.
-        ``quick``: use the newest layout unchecked.  The result may then be saved only if a later
-        :meth:`layout` leaves :attr:`layout_changes` as it is.
+        The tuple of tensors is the same object as last time if none of them has changed its place.
+
+        Args:
+            keeps_tensors: says whether a registered object's plain tensors stay in the small tree,
+                however large they are.
+            quick: use the newest layout without checking it.  The result may then be saved only if
+                a later :meth:`layout` leaves :attr:`layout_changes` as it is.
         """
         layout = self._layout if quick and self._layout is not None else self.layout()
         self._keeps_tensors = keeps_tensors
@@ -329,10 +386,12 @@ class TrainingState:
         return self._described, small
 
     def write_witnesses(self) -> tuple[StateTensor, ...]:
-        """The described tensors whose version counters a quick description reads.
+        """Return the tensors whose version counters a quick description reads to detect writes.
 
-        Scripts write to single parameters, but to optimizer state as a whole or together with its
-        parameter.  So of that state, which is most of the tensors, a sample is enough.
+        They are all tensors of the newest :meth:`describe`, except that of the optimizer state only
+        the first and last few are included.  That is enough because a script writes to optimizer
+        state as a whole, or together with its parameter.  It saves time because most tensors are
+        optimizer state.
         """
         if self._witnesses[0] is not self._described:
             names = self.named_parameters()
@@ -346,14 +405,22 @@ class TrainingState:
         return self._witnesses[1]
 
     def release(self) -> None:
-        """A step begins: free the copies that ``state_dict()`` has made for :meth:`describe`."""
+        """Free the tensor copies that ``state_dict()`` calls made for :meth:`describe`.
+
+        It is called as a step begins.  From then on the live ``requires_grad`` flags count as the
+        run's, even if the restored checkpoint had none.
+        """
         if self._unreleased:
             self._unreleased = False
             self._extraction.release(everything=True)
         self.trainable.step_began()
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
-        """Everything but the tensors of :meth:`describe`, as plain values and small tensors."""
+        """Build and return the small tree: all state other than the tensors of :meth:`describe`.
+
+        The tree has plain values and small tensors.  Nested tensors are replaced by references, and
+        :meth:`nested_tensors` returns them until the next call.
+        """
         nested = self._extraction = Extraction(
             self.rank, self.world_size, self._names, self._extraction
         )
@@ -392,7 +459,12 @@ class TrainingState:
         }
 
     def keep_nested(self) -> Callable[[], dict[str, torch.Tensor]]:
-        """Copy the tensors that the newest small tree refers to, for :meth:`reload_small`."""
+        """Copy the newest small tree's nested tensors to the CPU, and return an undo function.
+
+        That function writes the copies back, and returns the tensors by name, as
+        :meth:`reload_small` takes them.  Tensors that change only in an optimizer step are not
+        copied.
+        """
         return self._extraction.keep()
 
     def nested_tensors(self) -> dict[str, torch.Tensor]:
@@ -400,14 +472,25 @@ class TrainingState:
         return self._extraction.held
 
     def prevent_updates(self, patches: Patches, on_update: Callable[[], None]) -> None:
-        """For a skipped step: turn off a framework's own training, until ``patches`` is closed."""
+        """Keep a framework from updating the model in a skipped step, until ``patches`` is closed.
+
+        Here it does nothing.  DeepSpeed's subclass patches its engines so that their ``step()``
+        calls ``on_update`` and updates nothing.
+        """
 
     def compared_shares(self) -> list[str] | None:
-        """The sets of replicas that all ranks compare, this rank's of them; None: only DDP's."""
+        """Return the shares (sets of replica ranks) whose copies this rank checks for equality.
+
+        None, the result here, means that only DDP's replicas are compared.  If a subclass returns a
+        list, all ranks of the job take part in the comparison.
+        """
         return None
 
     def shared_with(self, ranks: str) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """The trainable parameters and the optimizer state that are stored once for ``ranks``."""
+        """Return the non-frozen parameters and the optimizer state that a set of ranks replicates.
+
+        ``ranks`` is the share that names the set.  A snapshot stores these tensors only once.
+        """
         layout, parameters = self.layout(), self.named_parameters()
         state = layout.live.keys() - parameters
         shared = [t for t in layout.tensors if t.share == ranks and t.changes is not Changes.NEVER]
@@ -417,14 +500,19 @@ class TrainingState:
         )
 
     def set_unequal(self, unequal: Unequal) -> None:
-        """Make each rank save its own copy of the DDP state that ``unequal`` names."""
+        """Record what differs between DDP's replicas, so that each rank saves its own copy."""
         if unequal is not self.unequal:
             self.unequal, self._layout = unequal, None
             found = self._find_holdings()
             self._holdings = {key: found.get(key, held) for key, held in self._holdings.items()}
 
     def replication_notice(self) -> str:
-        """For the user: which optimizer's state is saved per rank under replicated parameters."""
+        """Return a hint for the user if every rank saves optimizer state that may be replicated.
+
+        The hint names the first optimizer that has replicated parameters and does not declare
+        whether its state is replicated too.  The result is "" if there is none, or if the replicas
+        were found to differ.
+        """
         own = key_of([self.rank])
         for name in () if self.unequal else sorted(self.layout().per_rank):
             optimizer = self._optimizers[name]
@@ -439,7 +527,7 @@ class TrainingState:
         return ""
 
     def resize_obstacle(self) -> str:
-        """Why no other number of ranks can load this state whatever its values; else ""."""
+        """Return why this state can never be loaded on another number of ranks, or "" if it may."""
         if is_flattened(self.models.values()):
             return "the model uses FSDP version 1"
         for name, optimizer in self._optimizers.items():
@@ -450,7 +538,10 @@ class TrainingState:
         return ""
 
     def import_obstacle(self, model: str) -> str:
-        """Where imported weights can't be loaded, if that holds for this model; else ""."""
+        """Return why the model named ``model`` can't take imported weights, or "" if it can.
+
+        The result is a phrase that completes "imported weights can't be loaded ...".
+        """
         return "under FSDP version 1" if is_flattened([self.models[model]]) else ""
 
     def _inline_bytes(self, name: str) -> float:
@@ -460,14 +551,17 @@ class TrainingState:
         return SMALL_BYTES_MAX // 2 if self._attached else INLINE_BYTES_MAX
 
     def _overridden(self, layout: StateLayout) -> dict[str, Any]:
-        """What the models and optimizers with a ``state_dict`` of their own add."""
+        """Return the entries that custom ``state_dict`` methods add, by model or optimizer name."""
         found = {name: entries for name, m in self._modules.items() if (entries := m.entries())}
         for name in layout.overriding:
             found[name] = optimizer_entries(self._optimizers[name], layout.live)
         return found
 
     def _numbers(self, live: Mapping[str, torch.Tensor]) -> list[tuple[str, Any, str, Any]]:
-        """Optimizer, parameter, key and value of the optimizer state that is not in ``live``."""
+        """Return the optimizer state that is not among the tensors ``live``, such as plain numbers.
+
+        Each item is a tuple of the optimizer's name, the parameter, the key and the value.
+        """
         captured = set(map(id, live.values()))
         return [
             (name, parameter, str(key), value)
@@ -567,16 +661,21 @@ class TrainingState:
     def counterpart(
         self, small: dict[str, Any], read: Callable[[int], dict[str, Any]], ranks: int
     ) -> dict[str, Any]:
-        """The small state to continue from: ``small``, which is that of this rank's number, or
-        what ``read`` gives for another of the saved ``ranks``."""
+        """Choose the saved rank whose non-tensor state this rank loads, and return that state.
+
+        Here the result is ``small``, the state that was read for this rank's number.  A subclass
+        may call ``read(rank)`` for another rank of the saved run, which had ``ranks`` ranks.
+        """
         return small
 
     def load_small(self, small: Mapping[str, Any], *, from_peer: bool = False) -> None:
-        """Load the small tree, and create the optimizers' state tensors.  The caller then fills
-        :meth:`unfilled` and calls :meth:`finish_load`.
+        """Load the small tree, and create the optimizers' state tensors without filling them.
 
-        ``from_peer``: it is another replica group's, whose hyperparameters always win.
-        Raises :class:`StateError` naming the first thing that does not fit.
+        The caller then fills the tensors of :meth:`unfilled`, and calls :meth:`finish_load`.
+        ``from_peer`` says that the tree comes from another replica group, whose hyperparameters
+        then always win over the script's.
+
+        Raises :class:`StateError` for the first thing that does not fit the registered objects.
         """
         skeleton = decode_tree(small["layout"])
         self.comparisons, unequal = small.get("replicas", (0, 0))
@@ -630,18 +729,26 @@ class TrainingState:
         )
 
     def unfilled(self) -> list[StateTensor]:
-        """The tensors that belong to the small tree that was loaded."""
+        """Return the tensors that the caller must fill with saved values after :meth:`load_small`.
+
+        Attached tensors and inner optimizers that the snapshot lacks are left out.
+        """
         tensors = (*self.layout().tensors, *self._inserted)
         return [one for one in tensors if not one.name.startswith(self._unsaved)]
 
     def finish_load(self) -> None:
-        """The tensors are filled: call the ``load_state_dict`` methods that need them, once."""
+        """Complete a load, once the caller has filled the tensors.
+
+        This makes the ``load_state_dict`` calls that were put off because they need those tensors'
+        values.  A second call does not repeat them.
+        """
         entries, self._entries = self._entries, {}
         waiting, self._waiting, self._inserted = self._waiting, {}, []
         if self._saved_per_rank is not None:
             saved_per_rank, self._saved_per_rank = self._saved_per_rank, None
             if saved_per_rank != self._per_rank() or self.device.type != "cpu":
-                self._layout = None  # the one for loading keeps GPU memory allocated
+                # The layout that was made for loading keeps GPU memory allocated.
+                self._layout = None
         for modules in self._modules.values():
             modules.finish_load()
         with steps_prevented(self._optimizers.values()):
@@ -660,19 +767,28 @@ class TrainingState:
     def fill_parameters(
         self, tensors: Sequence[StateTensor], fill: Callable[[Sequence[StateTensor]], None]
     ) -> None:
-        """Fill parameters and buffers from imported weights, which are whole tensors."""
+        """Load imported weights into the parameters and buffers ``tensors``, by calling ``fill``.
+
+        Imported weights are unsharded, so a framework that stores parameters in its own way
+        overrides this.
+        """
         fill(tensors)
 
     def all_ranks_loaded(self) -> None:
-        """Every rank has restored the same step and makes this call, so it may run collectives."""
+        """A hook that every rank calls once all have restored the same step; here it does nothing.
+
+        An override may run collectives.
+        """
 
     def reload_small(
         self, small: Mapping[str, Any], nested: Mapping[str, torch.Tensor] | None = None
     ) -> None:
-        """Undo this process's changes to buffers, hyperparameters and objects since ``small``.
+        """Reset buffers, hyperparameters and registered objects to the small tree ``small``.
 
-        ``nested``: the tensors that it refers to.  Without them their objects stay as they are,
-        as do those that ``small`` lacks.
+        Unlike :meth:`load_small`, it does not recreate the optimizers' state tensors, and it calls
+        :meth:`finish_load` itself.  ``nested`` has the tensors that the tree refers to, by name.
+        If it is None, objects with such tensors stay as they are.  So do objects that ``small``
+        lacks.
         """
         insertion = self._insertion(nested)
 
@@ -709,17 +825,20 @@ class TrainingState:
         return local_part(parameter)
 
     def _trained(self) -> set[int]:
-        """The ids of the parameters that change only in a hooked step."""
+        """Return the ids of the parameters that change only in a registered optimizer's step."""
         return set(_owned(self._optimizers.values()))
 
     def _watched(self) -> Sequence[torch.Tensor]:
-        """The tensors, besides torch's optimizer state, whose memory a layout refers to."""
+        """Return the tensors that are checked for having moved, which makes the layout outdated.
+
+        The optimizers' state is checked too, but is not in this list.
+        """
         return self._parameters
 
     # ---- details
 
     def _aliases(self) -> dict[str, torch.Tensor]:
-        """The models' parameters under all their names."""
+        """Return the models' parameters by name, with a tied parameter under each of its names."""
         return {
             f"{name}/{plain_name(inner)}": parameter
             for name, model in self.models.items()
@@ -740,7 +859,7 @@ class TrainingState:
             modules.load(name, small["buffers"][name], extra, shapes.get(name), unfilled=unfilled)
 
     def _with_inner(self) -> dict[str, torch.optim.Optimizer]:
-        """The registered optimizers, and those inside of them that have a state of their own."""
+        """Return, by name, the registered optimizers and the inner ones with separate state."""
         found = dict(self.optimizers)
         for name, optimizer in self.optimizers.items():
             for path, inner in inner_optimizers(name, optimizer).items():
@@ -754,10 +873,11 @@ class TrainingState:
             self._take_parameters()
 
     def _take_parameters(self) -> None:
-        """Name every parameter that has no name yet, and keep it.
+        """Find the models' and optimizers' new parameters, and record each with name and holding.
 
-        FSDP2's modules do not always show the same ones, between a forward and its backward they
-        may show the unsharded copies: of theirs only what an optimizer holds is taken later.
+        Between forward and backward, an FSDP2 module may show unsharded copies in place of its
+        parameters.  So after the first call, a sharded model's parameter is added only if an
+        optimizer holds it.
         """
         missing = set(_owned(self._optimizers.values())) - self._names.keys()
         first = not self._names
@@ -783,7 +903,7 @@ class TrainingState:
         self._parameters = list(kept.values())
 
     def _forget(self, known: set[int]) -> None:
-        """Forget the parameters whose ids are not ``known``: a new one may reuse an id."""
+        """Drop the records of parameters whose ids are not in ``known``: ids can be reused."""
         self._also_trained &= known
         for gone in self._names.keys() - known:
             del self._names[gone], self._holdings[gone]
@@ -845,7 +965,10 @@ class TrainingState:
                     }
 
     def _own_names(self, optimizer: torch.optim.Optimizer) -> list[str]:
-        """The parameters whose moments are this rank's, where not every rank has all of them."""
+        """Return the sorted names of the parameters whose state a ZeRO optimizer has on this rank.
+
+        The result is [] for any other optimizer.
+        """
         if not is_zero(optimizer):
             return []
         inner: Any = optimizer
@@ -867,7 +990,11 @@ class TrainingState:
         names: Sequence[Sequence[str]],
         values: Sequence[Mapping[str, Any]],
     ) -> None:
-        """Repeat the saved run's calls of ``optimizer.add_param_group``."""
+        """Add the parameter groups that the saved run had added with ``add_param_group``.
+
+        ``names`` and ``values`` have each saved group's parameter names and hyperparameters.  It
+        stops at the first group with an unknown parameter, and the caller reports the mismatch.
+        """
         known = {self._names[id(parameter)]: parameter for parameter in self._parameters}
         for number in range(len(optimizer.param_groups), len(names)):
             if not known.keys() >= set(names[number]):
@@ -877,7 +1004,10 @@ class TrainingState:
 
 
 class _LiveTensors(Mapping[str, torch.Tensor]):
-    """Looks optimizer state up when it is asked for, so that the script can free it."""
+    """Maps snapshot names to the live parameters and optimizer state tensors.
+
+    Optimizer state is looked up at each access and not held, so that the script can free it.
+    """
 
     def __init__(self, parameters: dict[str, torch.Tensor]) -> None:
         self._parameters = parameters
@@ -898,14 +1028,18 @@ class _LiveTensors(Mapping[str, torch.Tensor]):
 
 
 class _ByAnyName(dict[str, torch.Tensor]):
-    """Finds tensors under their released names too."""
+    """Tensors by name.  It also accepts earlier releases' names, which had wrapper prefixes."""
 
     def __missing__(self, name: str) -> torch.Tensor:
         return dict(self)[current_name(name)]
 
 
 def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
-    """The objects by name, with lists and dicts of them taken apart."""
+    """Return ``objects`` by name, with an entry for each member of a list, tuple or dict.
+
+    Raises :class:`SessionError` for an object without ``state_dict``/``load_state_dict``, for a
+    duplicate name, and for an empty collection other than ``scheduler``.
+    """
     found = {}
     for name, value in objects.items():
         several = isinstance(value, list | tuple | Mapping) and not isinstance(value, Stateful)
@@ -928,7 +1062,10 @@ def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _state_of(value: Any) -> Any:
-    """``value.state_dict()``, but without a GradScaler's two waits for the GPU."""
+    """Return ``value.state_dict()``, but avoid the two GPU synchronizations of a GradScaler.
+
+    A scaler's scale and growth tracker on the GPU are returned as ``Item``, to be read later.
+    """
     if getattr(type(value), "state_dict", None) is not torch.amp.GradScaler.state_dict:
         return value.state_dict()
     on_gpu = {key: vars(value).get(name) for key, name in _SCALER_TENSORS.items()}
@@ -964,12 +1101,19 @@ def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _is_dense(value: Any) -> bool:
-    """Whether it is captured as a tensor.  Sparse ones change their size, and are small state."""
+    """Whether ``value`` is a strided tensor.
+
+    Sparse tensors change their size, so they are saved in the small tree instead.
+    """
     return isinstance(value, torch.Tensor) and value.layout is torch.strided
 
 
 def _is_direct(value: Any, parameter: torch.Tensor) -> bool:
-    """Whether optimizer state can be remade from its placeholder; the rest goes to nested.py."""
+    """Whether the optimizer state ``value`` can be recreated from a :func:`_placeholder`.
+
+    This holds for a plain dense tensor, and for a DTensor that is sharded like ``parameter``,
+    unless either is a wrapper subclass.  Other values are saved through ``nested.py``.
+    """
     if not _is_dense(value) or is_wrapper(value) or is_wrapper(parameter):
         return False
     if not is_dtensor(value):
@@ -992,7 +1136,7 @@ def _refuse_twins(tensors: Iterable[StateTensor]) -> None:
 
 
 def _owned(optimizers: Iterable[torch.optim.Optimizer]) -> list[int]:
-    """``id()`` of each parameter in the optimizers' groups."""
+    """Return the ``id()`` of each parameter in the optimizers' groups."""
     return [id(p) for o in optimizers for group in o.param_groups for p in group["params"]]
 
 
@@ -1031,7 +1175,7 @@ def _placeholder(tensor: torch.Tensor, parameter: torch.Tensor) -> dict[str, Any
 
 
 def _materialise(place: Mapping[str, Any], parameter: torch.Tensor) -> torch.Tensor:
-    """An optimizer's state tensor as the placeholder describes it, not filled yet."""
+    """Allocate an uninitialized state tensor for ``parameter``, from the placeholder ``place``."""
     dtype = getattr(torch, place["dtype"])
     shape = tuple(place["shape"])
     if place["like"]:
@@ -1042,7 +1186,12 @@ def _materialise(place: Mapping[str, Any], parameter: torch.Tensor) -> torch.Ten
 
 
 def named(value: Any, name: str, kind: type, *others: type) -> dict[str, Any]:
-    """One object, a sequence or a mapping of them, by name; each is a ``kind`` or of ``others``."""
+    """Turn the Session argument ``name``, which is one object or several, into a dict by name.
+
+    One object gets the key ``name``, a sequence's items get ``name0``, ``name1`` and so on, and a
+    mapping's get ``name.key``.  Raises :class:`SessionError` for an object that is an instance of
+    neither ``kind`` nor one of ``others``.
+    """
     if isinstance(value, Mapping):
         named = {f"{name}.{key}": entry for key, entry in value.items()}
     elif isinstance(value, Sequence):

@@ -1,4 +1,7 @@
-"""The positions in an iterator, and in data that keeps its own position in a ``state_dict``."""
+"""The data position for a plain iterator, and for data that has its own cursor.
+
+A *cursor* is a position that the data itself saves and loads through its ``state_dict``.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,11 @@ from ftrain.runtime.state.data.workers import Workers
 
 
 class IteratorPosition(DataPosition):
-    """The position in a generator or another iterator, which continues after a ``break``.
+    """The position in a generator or another iterator, which does not restart with each epoch.
 
-    One stretch lasts for the whole run, so in a later epoch its ``since`` is negative.
+    After a ``break``, the next epoch continues with the iterator's next batch.  So a stretch runs
+    on across epochs.  Its ``since``, the batch index at which it began, is counted from the start
+    of the current epoch, and is negative if the stretch began in an earlier one.
     """
 
     def load(self, state: dict[str, Any]) -> None:
@@ -27,7 +32,10 @@ class IteratorPosition(DataPosition):
             self.resharder.stretch = Stretch.of(state["dealt"])
 
     def load_from_peer(self, state: dict[str, Any]) -> None:
-        """Continues this group's own iterator, as far as the other group has read its own."""
+        """Takes over the epoch, batch index and stretch from another replica group's ``state``.
+
+        This group keeps its own data: the next draw advances its own iterator to that position.
+        """
         own_state = self.state()
         own_state["began"] = own_state.get("began") or self._parts.save()
         self._to_replay = own_state

@@ -1,9 +1,16 @@
 """The data position inside a framework's iterator, which may prefetch, shard or combine batches.
 
-The iterator is used as it is, and a resume replays the epoch through it.  If a single map-style
-DataLoader is behind it, the replay leaves out all but the first and the last few sampler entries,
-so its cost does not grow with the position.  The errors of that loader's batches are deferred
-(``failed_batches.py``), so that the epoch can go on without such a batch.
+ftrain uses that iterator as it is.  A resume *replays* the epoch: it draws batches from a new
+iterator and discards them, up to the saved position.  If a single map-style DataLoader is behind
+the iterator, the replay loads only the first and the last few sampler *entries* (the indices of one
+batch each), so its cost does not grow with the position.  The entries left out are the *gap*.
+
+An error in loading one of that loader's batches is *deferred*: the loader yields it as a
+``FailedBatch`` (``failed_batches.py``), and the position raises it.  So the epoch can go on without
+that batch.
+
+A *stream* is an iterable dataset.  A *cursor* is a position that the data saves in its own
+``state_dict``.  Ranks *take turns* if they divide one common order of the samples among themselves.
 """
 
 from __future__ import annotations
@@ -45,10 +52,15 @@ _ONE_RANKS_ORDER = ({"SeedableRandomSampler"}, {"SequentialSampler"}, {"RandomSa
 
 
 class WrappedPosition(DataPosition):
-    """Position in ``data``, which yields one batch for each batch of ``loader``.
+    """Counts the batches drawn from a framework's iterable, and replays it after a restart.
 
-    ``loader`` is None if no single one matches so.  ``batch_size`` is per rank, and 1 if unknown.
-    ``collective``: all ranks must replay in the same way.
+    Args:
+        data: the framework's iterable.
+        loader: the DataLoader behind ``data``, if ``data`` yields one batch for each of its
+            batches.  None if there is no single such loader.
+        seed, rank, world_size: as for :class:`DataPosition`.
+        batch_size: the batch size of one rank; 1 if it is unknown.
+        collective: drawing a batch involves all ranks, so all must replay in the same way.
     """
 
     resharder: WrappedResharder
@@ -73,7 +85,8 @@ class WrappedPosition(DataPosition):
         self.collective = collective
         super().__init__(data, seed, rank, world_size, os.getpid())
         self.sets_epoch = True  # False: the framework calls set_epoch
-        self.prefetches = False  # then the data's own cursor is ahead of the position
+        # If the framework prefetches, the data's own cursor is ahead of the position.
+        self.prefetches = False
         self._saved_world = world_size
         self._sampler: ResumableSampler | None = None
         if self._loader is not None:
@@ -112,15 +125,22 @@ class WrappedPosition(DataPosition):
 
     @property
     def rewindable_by_replay(self) -> bool:
-        """Whether a new position in the same data can load an earlier state; a stream may not."""
+        """Whether a new ``WrappedPosition`` over the same data can go back to an earlier state.
+
+        This is True only for a map-style loader whose sampler alone decides its position.
+        """
         return self._loader is not None
 
     def group_batch(self) -> int:
-        """See :meth:`DataPosition.group_batch`."""
+        """Return the number of samples in one batch of all ranks of this replica group."""
         return self._batch_size * self._world_size
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """See :meth:`DataPosition.regroup`."""
+        """Take over the loaded generators after a resize, giving those in ``seeds`` a new seed.
+
+        If each rank shuffles for itself and its sampler's generator gets a new seed, the recorded
+        shuffle order is dropped too.  Call this before the replay.
+        """
         super().regroup(seeds)
         if self._order is None or self.resharder.drawing["in_turn"]:
             return
@@ -129,7 +149,11 @@ class WrappedPosition(DataPosition):
             self._order.state = b""
 
     def state(self) -> dict[str, Any]:
-        """See :meth:`DataPosition.state`."""
+        """Return the position for a snapshot, with what a replay through the framework needs.
+
+        To the base class's state it adds how the ranks divide the data, the failed batches that
+        were left out, the shuffle order, and the samplers' attributes at the epoch's first draw.
+        """
         state = super().state()
         state["drawing"] = self.resharder.drawing
         if self._passed:
@@ -147,9 +171,13 @@ class WrappedPosition(DataPosition):
         return state
 
     def load(self, state: dict[str, Any]) -> None:
-        """See :meth:`DataPosition.load`."""
+        """Go to a position that :meth:`state` returned.  The replay happens at the next draw.
+
+        Running loader workers are dropped, so that the replay starts them again.
+        """
         for workers in self._workers.values():
-            if workers.running:  # a replay has to start them as the recorded epoch did
+            # A replay has to start the workers as the recorded epoch did.
+            if workers.running:
                 workers.loader._iterator = None
         self._saved_world = state.get("dealt", {}).get("world", self._world_size)
         self._failed = None
@@ -163,33 +191,41 @@ class WrappedPosition(DataPosition):
             saved["began"]["attributes"] = saved["recorded"]["start"]["attributes"] = own
 
     def open_epoch(self, epoch: int) -> None:
-        """Begin ``epoch`` with a call of ``iter(data)``."""
+        """Go to the start of ``epoch``, and replace the current iterator with ``iter(data)``."""
         self.epoch, self.index = epoch, 0
         self._close()
         self.open()
 
     def open(self) -> None:
-        """Create the iterator now, at the position."""
+        """Create the iterator and bring it to the position now, instead of at the next draw."""
         self._prepare()
         with self._starting_workers():
             self._open()
 
     def next_in_epoch(self) -> Any:
-        """See :meth:`DataPosition.next_in_epoch`."""
-        if self._failed is not None:  # the script has caught its error
+        """Return the epoch's next batch, or raise StopIteration at its end.
+
+        If the previous call raised a batch's deferred error, that batch is left out first.
+        """
+        # The script has caught the failed batch's error, or it would not ask for another batch.
+        if self._failed is not None:
             self.pass_failed_batch()
         if self._iterator is None or self._at_first_draw is not None:
             return super().next_in_epoch()
-        with self._starting_workers():  # a generator starts them at its first next()
+        # If the framework's iterator is a generator, it starts the workers at its first next().
+        with self._starting_workers():
             return super().next_in_epoch()
 
     @property
     def outlives_error(self) -> bool:
-        """See :attr:`DataPosition.outlives_error`."""
+        """Whether the last draw raised a deferred error, so the epoch can go on past that batch."""
         return self._failed is not None
 
     def pass_failed_batch(self) -> bool:
-        """See :meth:`DataPosition.pass_failed_batch`."""
+        """Move past the batch that has just failed to load, and record that it was left out.
+
+        Returns False, and does nothing, if the last draw raised no deferred error.
+        """
         if self._failed is None:
             return False
         self._failed = None
@@ -209,12 +245,16 @@ class WrappedPosition(DataPosition):
         self._passed = []
 
     def _arrived(self, number: int, batch: Any) -> Any:
-        """What to record for item ``number`` of the stretch: None for one that was not loaded.
+        """Return the drawn ``batch``, or None if it failed to load or the saved run left it out.
 
-        A replay raises the error of a batch that was loaded before, since it can't be exact.
+        ``number`` counts the batches of the current stretch.  A failed batch at or after the
+        position is stored, for ``_draw`` to raise its error.  If a replayed batch fails that the
+        saved run had loaded, the replay can't be exact, so the error is raised here.  If the
+        dataset has changed since, that batch is recorded as left out instead.
         """
         index = self.resharder.stretch.since + number
-        if index < self.index and index in self._passed:  # even if it has been repaired
+        # A batch that the saved run left out stays out, even if it can be loaded by now.
+        if index < self.index and index in self._passed:
             return None
         if not isinstance(batch, FailedBatch):
             return batch
@@ -247,7 +287,8 @@ class WrappedPosition(DataPosition):
     def _iterate(self) -> Iterator[Any]:
         entries = partial(self._entries, self._resharded_at(), self._gap)
         if self.resharder.rest is not None:
-            self._drop_workers()  # persistent ones have the script's stream
+            # Persistent workers still hold the script's stream, and not the resharded rest.
+            self._drop_workers()
         with self._intercepting(entries):
             iterator = iter(self.data)
         return self._batches(iterator, entries, self._gap)
@@ -281,7 +322,11 @@ class WrappedPosition(DataPosition):
 
     @contextmanager
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
-        """An iterator that the loader creates in the block gets its indices from ``entries``."""
+        """Make an iterator that the loader creates in the block use the indices of ``entries()``.
+
+        For a resharded stream, the loader gets the rest of the stream as its dataset instead.  With
+        neither such a stream nor a map-style loader, nothing is changed.
+        """
         loader, sampler = self._loader, self._sampler
         if self.resharder.split is not None and self.resharder.rest is not None:
             with replaced(self.resharder.split.loader, dataset=self.resharder.rest):
@@ -291,7 +336,8 @@ class WrappedPosition(DataPosition):
             yield
             return
 
-        def get_iterator() -> Any:  # no longer than this: the framework reads the sampler too
+        # The sampler is replaced only during this call, because the framework reads it too.
+        def get_iterator() -> Any:
             with replaced(loader, **{self._slot: sampler}):
                 return watched(type(loader)._get_iterator(loader), defers=self._defers)
 
@@ -314,13 +360,20 @@ class WrappedPosition(DataPosition):
             super()._set_epoch()
 
     def is_split_again(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-        """Whether two summaries of the dataset differ because the script splits it by rank."""
+        """Whether the dataset's length has changed because the script splits the data by rank.
+
+        ``saved`` and ``now`` summarise the dataset in the saved run and in this one, which may have
+        another number of ranks.
+        """
         before, after = saved.get("samples", 0), now.get("samples", 0)
         return is_split_again(before, self._saved_world, after, self._world_size)
 
 
 class WrappedResharder(Resharder):
-    """The resharder for a framework's iterator, which is continued at a whole step.
+    """Continues a framework's epoch after the number of ranks or the batch size has changed.
+
+    The samples already consumed are rounded down to whole steps of the new size, so some may be
+    repeated.  If ftrain can't tell how the data is split by rank, the epoch may start again.
 
     Args:
         split: the stream behind ``data``, if the script splits it by rank.
@@ -355,11 +408,14 @@ class WrappedResharder(Resharder):
         self._collective = collective
 
     def fresh(self, epoch: int) -> Stretch:
-        """See :meth:`Resharder.fresh`."""
+        """Return the stretch for a whole epoch, at the current number of ranks and batch size."""
         return Stretch(self.world_size, self._batch_size)
 
     def loader_of_unknown_order(self) -> Any:
-        """See :meth:`Resharder.loader_of_unknown_order`."""
+        """Return the map-style loader, unless its samplers are known to make the ranks take turns.
+
+        Returns None if they are, or if there is no such loader.
+        """
         return None if _has_one_order(self._loader, self.world_size) else self._loader
 
     def _reshard(self, progress: Progress) -> Stretch:
@@ -400,8 +456,15 @@ class WrappedResharder(Resharder):
 
     @cached_property
     def drawing(self) -> dict[str, Any]:
-        """Whether the ranks take turns in an order that does not depend on them, the length of a
-        map-style dataset, and the batch size of a stream."""
+        """How the ranks divide the data.  Resharding compares this with the saved run's value.
+
+        The keys are:
+            in_turn: whether the ranks take turns in an order that is the same for any number of
+                ranks.
+            shuffles: whether they take turns under a plain RandomSampler.  A stream lacks this key.
+            samples: the length of a map-style dataset; 0 for a stream, or if it is unknown.
+            stream_batch: the batch size of a stream; 0 for other data.
+        """
         loaders = [one for one in self._parts.parts.values() if isinstance(one, DataLoader)]
         if not loaders or not isinstance(dataset := loaders[0].dataset, IterableDataset):
             in_turn = _has_one_order(self._loader, self.world_size)
@@ -418,7 +481,11 @@ class WrappedResharder(Resharder):
 
 
 class _Replay(RecordedIterator):
-    """Tries a replay with a gap, or the cursor of prefetched data, before a full replay."""
+    """Records a framework's iterator, and tries two shortcuts before it replays a whole epoch.
+
+    One shortcut loads the cursor of prefetched data.  The other leaves a gap in the sampler's
+    entries, and is tried only with ``may_skip``.
+    """
 
     def __init__(self, position: WrappedPosition, parts: DataParts, may_skip: bool) -> None:
         super().__init__(
@@ -435,12 +502,20 @@ class _Replay(RecordedIterator):
         self._iterator = map(self._position._arrived, itertools.count(count), self._iterator)
 
     def restart(self, record: Mapping[str, Any]) -> None:
-        """The framework shuffles only at the first draw, which comes after the replay."""
+        """Begin the iteration again in the order of ``record``, after the epoch was resharded.
+
+        The framework shuffles only at the first draw, which may come after the replay.  So the
+        generators' recorded states are kept for that draw.
+        """
         super().restart(record)
         self._first_random = self._parts.random() | record["log"].get(0, {})
 
     def record(self, consumed: int) -> dict[str, Any]:
-        """The record, plus the draw that prefetched the last item, if that moved a cursor."""
+        """Return what :meth:`resume` needs to continue after ``consumed`` batches.
+
+        A framework that prefetches has read the last batch during the draw before it.  If that draw
+        moved a cursor, the cursor and RNG state from before it are added as ``"prefetch"``.
+        """
         record, position = super().record(consumed), self._position
         earlier = self._draws.get(consumed - 2)
         if position.prefetches and not position.collective and earlier and earlier["after"]:
@@ -449,7 +524,8 @@ class _Replay(RecordedIterator):
 
     def resume(self, record: Mapping[str, Any]) -> bool:
         position = self._position
-        if "prefetch" in record and not record["last"]["random"]:  # else two draws would merge
+        # If the last draw used random numbers too, the RNG states of two draws would get mixed.
+        if "prefetch" in record and not record["last"]["random"]:
             self._adopt(record)
             if self._from_cursor(record["consumed"], record["last"] | record["prefetch"]):
                 self._draws[record["consumed"] - 1] = record["last"]
@@ -465,7 +541,7 @@ class _Replay(RecordedIterator):
 
 
 def samplers_of(loader: Any) -> list[Any]:
-    """A map-style loader's batch samplers, outermost first, and the sampler inside them."""
+    """Return a map-style loader's batch samplers, outermost first, and then the inner sampler."""
     found = [loader.sampler if loader.batch_sampler is None else loader.batch_sampler]
     while isinstance(outer := found[-1], BatchSampler):
         inner = getattr(outer, "batch_sampler", getattr(outer, "sampler", None))
@@ -476,9 +552,10 @@ def samplers_of(loader: Any) -> list[Any]:
 
 
 def known_batches(data: Any) -> int:
-    """A loader's length if only torch's and Accelerate's samplers decide that, and else 0.
+    """Return the number of batches in an epoch of ``data``, or 0 if it is not safe to ask.
 
-    Another sampler may take long to count, or draw random numbers.
+    Only a DataLoader with a sized dataset and torch's or Accelerate's samplers is asked.  Another
+    sampler may take long to count, or draw random numbers.
     """
     if not isinstance(data, DataLoader) or size_of(data.dataset) is None:
         return 0
@@ -487,7 +564,11 @@ def known_batches(data: Any) -> int:
 
 
 def _has_one_order(loader: Any, world_size: int) -> bool:
-    """Whether the ranks take turns in an order of the samples that does not depend on them."""
+    """Whether the loader's samplers make the ranks take turns in one order of the samples.
+
+    That order must be the same for any number of ranks.  The samplers are judged by their class
+    names.  The result is False if ``loader`` is None.
+    """
     if loader is None:
         return False
     kinds = {type(one).__name__ for one in samplers_of(loader)} - {"BatchSampler"}
@@ -497,7 +578,11 @@ def _has_one_order(loader: Any, world_size: int) -> bool:
 def _kept(
     entries: Iterable[Any], start: int, gap: int, seed: int | None, *, defers: bool
 ) -> Iterator[Any]:
-    """Entry ``start``, and those after the ``gap`` that follows it."""
+    """Yield sampler entry number ``start``, skip the next ``gap`` entries, and yield the rest.
+
+    With a ``seed``, each entry is wrapped in a ``BatchIndices``.  That carries a seed derived from
+    the entry's number, and ``defers``, which says whether an error in loading is deferred.
+    """
     for number, entry in enumerate(entries):
         if number == start or number > start + gap:
             yield entry if seed is None else BatchIndices(entry, mix(seed, number), defers)

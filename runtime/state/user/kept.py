@@ -1,4 +1,14 @@
-""":func:`keep`: variables and attributes that are saved with every step, wherever they live."""
+""":func:`keep`: saves the script's variables and attributes with every step, and restores them.
+
+A *kept* value is one that was given to :func:`keep`, and its :class:`Place` reads and assigns it.
+A snapshot stores it under a *key*: ``module:name`` for a global, ``scope.name`` for a local
+variable, and ``Class#number.name`` for an attribute.  The number tells the objects of one class
+apart, and after a restore the live objects are *matched* with the saved numbers
+(``kept_instances.py``).
+
+An object that a snapshot can't store whole is *kept in parts*: its attributes are saved one by one
+(``kept_objects.py``).
+"""
 
 from __future__ import annotations
 
@@ -72,7 +82,10 @@ def keep(owner: Any, /, *attributes: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Accessors of a kept value; if unset, ``get`` raises AttributeError/KeyError/ValueError."""
+    """The getter and the setter of one kept variable or attribute.
+
+    If that has no value at present, ``get`` raises AttributeError, KeyError or ValueError.
+    """
 
     name: tuple[object, str]  # as in :attr:`Kept.names`
     get: Callable[[], Any]
@@ -80,10 +93,14 @@ class Place:
 
 
 class Kept:
-    """What :func:`keep` was given in this process, until its Session is closed."""
+    """The registry of all values given to :func:`keep` in this process; saves and restores them.
+
+    ``KEPT`` is the only instance in use.  It is cleared when the Session is closed.
+    """
 
     def __init__(self) -> None:
-        # With the id of an object, or with a scope.  Not those whose value is kept in parts.
+        # Each kept name is paired with its object's id, or with its variable's scope.  Names whose
+        # value is kept in parts are left out.
         self.names: set[tuple[object, str]] = set()
         self.before_start: Callable[[], None] = lambda: None  # may keep further values
         self.device: torch.device | None = None
@@ -99,7 +116,11 @@ class Kept:
         self._batches = 0  # since the newest restore
 
     def add_attributes(self, owner: Any, names: tuple[str, ...], *, exist: bool = True) -> None:
-        """Keep attributes of ``owner``; unless they ``exist``, training creates them."""
+        """Keep the attributes ``names`` of ``owner``, and assign any restored values to them.
+
+        Raises SessionError for an attribute that ``owner`` lacks and its class never sets.
+        ``exist=False`` allows that, for attributes that training creates later.
+        """
         kind = owner.__name__ if isinstance(owner, ModuleType) else type(owner).__qualname__
         for name in names:
             if not (
@@ -119,7 +140,10 @@ class Kept:
                 self._add(key, place)
 
     def add_variables(self, function: FunctionType) -> None:
-        """Keep the variables that ``function`` refers to.  It is never called."""
+        """Keep the global and closure variables that ``function`` refers to, without calling it.
+
+        Raises SessionError if it mentions a name that is no such variable.
+        """
         variables = globals_of_function(function)
         for name in mentioned_names(function):
             if name not in variables:
@@ -133,43 +157,58 @@ class Kept:
             self.add_closure(function, name)
 
     def add_global(self, module: str, variables: dict[str, Any], name: str) -> None:
-        """Keep one of a module's global ``variables``."""
+        """Keep the global ``name`` of ``module``, whose dict of globals is ``variables``."""
         access = partial(variables.__getitem__, name), partial(variables.__setitem__, name)
         self.add_variable(f"{module}:{name}", Place((module, name), *access))
 
     def add_closure(self, function: FunctionType, name: str) -> None:
-        """Keep a variable of the function around ``function``."""
+        """Keep ``name``, a local variable of an enclosing function that ``function`` refers to.
+
+        Once the training loop has started, the variable is kept only while the script still uses
+        it.
+        """
         scope = f"{function.__module__}:{closure_scope(function).partition(':')[2]}"
         key = f"{scope}.{name}"
         cell = closure_cells(function)[name]
         holder: Callable[[], Any] = partial(lambda one: one, cell)
-        if self._started:  # it ends with the function's call, as one epoch's sum does
+        # Such a variable ends with its function's call, as the sum over one epoch does.
+        if self._started:
             holder = self._cells[key] = Reference(cell)
         self.add_variable(key, _attribute((scope, name), holder, "cell_contents"))
 
     def add_variable(self, key: str, place: Place) -> None:
-        """Keep a variable under ``key``."""
+        """Keep the variable at ``place`` under ``key``, and assign its restored value, if any."""
         self._variables[key] = place
         self._add(key, place)
 
     def has_restored(self, owner: Any, name: str) -> bool:
-        """Whether a restored value waits for this attribute of an object of ``owner``'s class."""
+        """Whether a restored value for attribute ``name`` is pending, for ``owner``'s class.
+
+        Any object of that class counts, and not only ``owner``.
+        """
         found = filter(None, map(_OF_OBJECT.fullmatch, self._restored))
         return any((one[1], one[3]) == (type(owner).__qualname__, name) for one in found)
 
     def held(self, *, arrays: bool = True) -> list[int]:
-        """The ids of the live values that are saved whole.  A restore replaces ``arrays``."""
+        """Return the ids of the live kept values, except those that are kept in parts.
+
+        ``arrays=False`` also leaves out tensors and NumPy arrays, because a restore replaces those
+        and does not write into them.
+        """
         values = (one for one in map(_value, self._places().values()) if not is_kept_in_parts(one))
         return [
             id(v) for v in values if arrays or not issubclass(type(v), torch.Tensor | np.ndarray)
         ]
 
     def values(self) -> dict[str, Any]:
-        """The live values, by their keys in :meth:`state`."""
+        """Return the live kept values by key.  One that is unset at present is ``_MISSING``."""
         return {key: _value(place) for key, place in self._places().items()}
 
     def in_parts(self) -> set[tuple[object, str]]:
-        """The keys, as in :attr:`names`, of values kept in parts and their saved attributes."""
+        """Return the names of the values that are kept in parts, and of their saved attributes.
+
+        Each name is a pair as in :attr:`names`: an object's id or a scope, and an identifier.
+        """
         found: set[tuple[object, str]] = set()
         for place in self._places().values():
             if is_kept_in_parts(value := _value(place)):
@@ -177,7 +216,12 @@ class Kept:
         return found
 
     def state(self) -> dict[str, Any]:
-        """The live values, and restored ones that the script has not asked for yet."""
+        """Return the kept values by key, for a snapshot.
+
+        An object is represented by its ``state_dict()`` or its parts, if it is saved that way.
+        Restored values that the script has not passed to :func:`keep` yet are included, so that
+        they are not lost.  The entry ``"#"``, if present, records how the objects are numbered.
+        """
         values = dict(self._restored)
         for key, place in self._places().items():
             if (value := _value(place)) is _MISSING:
@@ -192,7 +236,11 @@ class Kept:
         return values | {_NUMBERINGS: json.dumps(numberings)} if numberings else values
 
     def load(self, values: Mapping[str, Any], device: torch.device) -> None:
-        """Set the values now, and again at :meth:`start`: set-up code may still assign them."""
+        """Restore ``values`` from :meth:`state`: match the kept objects, and assign the values.
+
+        :meth:`start` assigns them again, because set-up code may still overwrite them.  ``device``
+        is used to decode their tensors.
+        """
         self._loaded, self.device, self._batches = dict(values), device, 0
         numberings = json.loads(self._loaded.pop(_NUMBERINGS, "{}"))
         numbers: dict[str, set[int]] = defaultdict(set)
@@ -206,9 +254,14 @@ class Kept:
         self._set_all(self._loaded)
 
     def start(self, *, resumed: bool) -> str:
-        """The training loop begins; returns a warning about values that the run did not save."""
+        """Assign the restored values for the last time, as the training loop begins.
+
+        If the run was ``resumed``, returns a warning that names the kept values that its snapshot
+        lacks, and notes them for the restart check.  Returns "" if there are none.
+        """
         self.before_start()
-        resumed, self._started = resumed and not self._started, True  # else it is in place
+        # If the loop has started before, this is a recovery in place.
+        resumed, self._started = resumed and not self._started, True
         replaced = {o.id for of in self._objects.values() for o in of.live if of.was_replaced(o)}
         lacking = [
             place.name[1]
@@ -226,7 +279,11 @@ class Kept:
         )
 
     def before_batch(self) -> None:
-        """Count a batch.  The first after a restore ends the matching of kept objects."""
+        """Count a batch that is about to be drawn.
+
+        The first batch after a restore ends the matching of kept objects, and drops the restored
+        values of saved objects that the script will not create again.
+        """
         self._batches += 1
         if self._batches > 1:
             return
@@ -238,7 +295,7 @@ class Kept:
         self._loaded = {}
 
     def remember(self, undo: ExitStack, device: torch.device) -> None:
-        """Have ``undo`` bring the present values back."""
+        """Copy the kept values now, and make closing ``undo`` assign those copies back."""
         values = decode_tree(encode_tree(self.state()), device)
         values.pop(_NUMBERINGS, None)
         self.device = device
@@ -247,8 +304,11 @@ class Kept:
     def put_back(
         self, saved: Mapping[str, Any], device: torch.device, chosen: Callable[..., bool]
     ) -> None:
-        """Take from an earlier :meth:`state` the values for which ``chosen`` holds.  It gets the
-        live value, and its saved form then and now."""
+        """Reset some of the kept values to ``saved``, an earlier result of :meth:`state`.
+
+        A value is reset if ``chosen(live value, its entry in saved, its entry in state())`` is
+        true.
+        """
         self.device, now = device, self.state()
         for key, place in self._places().items():
             if key in saved and chosen(_value(place), saved[key], now.get(key)):
@@ -264,7 +324,7 @@ class Kept:
         places = dict(self._variables)
         for kind, instances in self._objects.items():
             places.update(pair for one in instances.live for pair in _places_of(kind, one))
-        # One may have had no value when it was kept.
+        # A value may have been unset when it was kept, and only now be one that is kept in parts.
         self.names -= {one.name for one in places.values() if is_kept_in_parts(_value(one))}
         return places
 
@@ -275,7 +335,11 @@ class Kept:
             del self._cells[key], self._variables[key]
 
     def _match(self, kind: str) -> list[Instance]:
-        """Returns the objects that now stand for another saved one."""
+        """Match the live objects of the class named ``kind`` with the saved ones.
+
+        Returns the objects whose number has changed, and makes their saved values pending again.
+        Once a batch has been drawn since the restore, it does nothing and returns [].
+        """
         instances = self._objects[kind]
         if self._batches:
             return []
@@ -345,7 +409,11 @@ def _filled(live: Any, saved: Any) -> Any:
 
 
 def _set_parts(key: str, value: Any, saved: Mapping[str, Any], *, complete: bool) -> None:
-    """Restore an object's saved attributes.  With ``complete``, a missing holder is an error."""
+    """Assign the ``saved`` attributes, whose keys are dotted paths, to the kept object ``value``.
+
+    If an object along a path is missing, that attribute is skipped.  With ``complete`` this raises
+    StateError instead, which names the kept value by its ``key``.
+    """
     for path, part in saved.items():
         *through, name = path.split(".")
         if (holder := reduce(lambda one, step: getattr(one, step, None), through, value)) is None:
@@ -357,7 +425,8 @@ def _set_parts(key: str, value: Any, saved: Mapping[str, Any], *, complete: bool
             continue
         live = getattr(holder, name, _MISSING)
         if can_store(live) and encode_tree(live) == encode_tree(part):
-            continue  # it may share its tensors with a model
+            # An equal value is left alone, because it may share its tensors with a model.
+            continue
         if isinstance(holder, type):
             setattr(holder, name, _filled(live, part))
         else:

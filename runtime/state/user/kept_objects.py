@@ -1,4 +1,8 @@
-"""What ``ftrain.keep`` can store, and which attributes it saves of an object that it can't."""
+"""Decides how ``ftrain.keep`` saves a value: whole, through its ``state_dict``, or in parts.
+
+An object is *kept in parts* if a snapshot can't store it whole, so its attributes are saved
+instead.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +38,16 @@ _BUDGET = Budget(depth=3, width=16)
 
 
 def has_state(kind: type) -> bool:
-    """Whether it has ``state_dict`` and ``load_state_dict``."""
+    """Whether the class ``kind`` has both ``state_dict`` and ``load_state_dict``."""
     return defines(kind, "state_dict") and defines(kind, "load_state_dict")
 
 
 def can_store(value: Any, depth: int = 0) -> bool:
-    """Whether a snapshot can hold it as it is.  It looks only at the first items of a container."""
+    """Whether a snapshot can store ``value`` whole.
+
+    Only the first items of a container are checked, and only a few levels deep.  ``depth`` is the
+    level of the recursion.  A leaf tensor that requires a gradient can't be stored.
+    """
     kind = type(value)
     if value is None or issubclass(kind, _SIMPLE):
         return not (issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf)
@@ -53,14 +61,19 @@ def can_store(value: Any, depth: int = 0) -> bool:
 
 
 def can_keep(value: Any) -> bool:
-    """Whether ``ftrain.keep`` saves it, or at least some of its attributes."""
+    """Whether ``ftrain.keep`` can save ``value``, or at least some of its attributes."""
     if has_state(type(value)) or can_store(value):
         return True
     return is_kept_in_parts(value) and any(kept_parts(value))
 
 
 def is_kept_in_parts(value: object) -> bool:
-    """Whether it is a class, a function, or an object for which a snapshot has no type."""
+    """Whether ``ftrain.keep`` saves ``value`` attribute by attribute, and not whole.
+
+    This holds for classes, functions and most instances of custom classes.  It does not hold for
+    built-in values, objects of ftrain, torch, NumPy or the standard library, dataclasses that a
+    snapshot can store, objects with ``state_dict`` and ``load_state_dict``, or iterators.
+    """
     kind = type(value)
     if issubclass(kind, _BUILT_IN):
         return issubclass(kind, type | FunctionType)
@@ -71,8 +84,11 @@ def is_kept_in_parts(value: object) -> bool:
 
 
 def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
-    """Yield dotted path, holder, name and value for each storable attribute of ``value``, and of
-    the objects of its own package that it holds."""
+    """Yield ``(dotted path, holder, name, attribute)`` for each storable attribute of ``value``.
+
+    ``holder`` is the object that has the attribute.  The search descends a few levels into
+    attributes whose class is from the same top-level package as the class of ``value``.
+    """
     package = _package(type(value))
     # The depth is taken from the path, which counts the dots in an attribute's name too.
     walk = Walk([("", value)], Budget(), identify=id_of_value)

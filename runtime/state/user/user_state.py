@@ -1,4 +1,4 @@
-"""``session.state``: which values may go into it."""
+"""Checks that a snapshot can restore the values in ``session.state`` and ``ftrain.keep``."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ def has_built_in_factory(value: defaultdict[Any, Any]) -> bool:
 
 
 class ValueCheck:
-    """Finds values that can be encoded but would not come back as they are.
+    """Finds values that a snapshot can encode, but that a restart could not restore faithfully.
 
-    Create it where the state is restored: it notes which classes exist at that point.
+    Create it at the point of the script where state is restored.  It notes which modules and
+    globals exist then, because an instance of a class that is defined later can't be decoded.
     """
 
     def __init__(self) -> None:
@@ -32,7 +33,7 @@ class ValueCheck:
         self._globals = set(vars(sys.modules["__main__"]))
 
     def __call__(self, value: Any) -> str:
-        """Why ``value`` is refused; "" if it is not."""
+        """Return why ``value`` is refused, as a phrase to follow its name, or "" if it is fine."""
         kind = type(value)
         if isinstance(value, torch.Tensor):
             if value.requires_grad and value.is_leaf:

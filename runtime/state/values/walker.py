@@ -1,7 +1,12 @@
-"""Reads any value within a budget, to tell later whether it is the same, changed or unknown.
+"""Fingerprints any Python value, to tell later whether it is the same, changed or unknown.
 
-It runs none of the script's code, such as ``__eq__``, ``__len__`` or a property.  It advances no
-iterator, keeps no tensor alive, and waits for no GPU.
+A :class:`Walker` *reads* a value: it walks through the value's parts and returns a
+:class:`Reading`, which has their hash.  The *budget* limits how much of one value is read.  The
+*allowance* limits the work for all values together.  A tensor contributes a *sample*, a few of its
+elements, which may arrive from a GPU later.
+
+The walker runs none of the script's code, such as ``__eq__``, ``__len__`` or a property.  It
+advances no iterator, keeps no tensor alive, and waits for no GPU.
 """
 
 from __future__ import annotations
@@ -91,7 +96,7 @@ _SCALARS: dict[type, Callable[[Any], Any]] = {
 
 
 class _TooLargeError(Exception):
-    """A value takes more work than its share of the allowance."""
+    """Reading a value takes more work than the part of the allowance that one value may use."""
 
 
 class Change(Enum):
@@ -103,7 +108,7 @@ class Change(Enum):
 
 
 class Holds(Flag):
-    """What a reading has met."""
+    """Flags for the kinds of content that a reading found, and for what it could not read."""
 
     NOTHING = 0
     FLOATS = auto()
@@ -118,7 +123,7 @@ class Holds(Flag):
 
 @dataclass(slots=True, eq=False)
 class Reading:
-    """A value at one time.  Two are equal if they :meth:`compare` as the same."""
+    """The fingerprint of a value at one time.  ``==`` holds if :meth:`compare` returns SAME."""
 
     host_digest: int = 0  # of all but the tensors' samples
     holds: Holds = Holds.NOTHING
@@ -131,18 +136,25 @@ class Reading:
 
     @property
     def digest(self) -> int:
-        """A digest that is equal for equal values in any process.  It may wait for a GPU."""
+        """The hash of all that was read, including the tensors' samples.  It may wait for a GPU.
+
+        Equal values have equal digests in any process.
+        """
         if self.sample is None or self.span is None:
             return self.host_digest
         return xxhash.xxh3_64_intdigest(self.sample.of(self.span), self.host_digest)
 
     @property
     def ready(self) -> bool:
-        """Whether :attr:`digest` would not wait."""
+        """Whether :attr:`digest` can be read without waiting for a GPU."""
         return self.sample is None or self.sample.ready
 
     def compare(self, later: Reading, *, wait: bool = True) -> Change:
-        """Compare readings of one process.  Without ``wait``, a busy GPU makes it unknown."""
+        """Return whether the value has changed between this reading and a ``later`` one.
+
+        Both must come from the same process.  The result is UNKNOWN if no difference was found but
+        a part was not read.  With ``wait=False``, that includes a sample that is still on a GPU.
+        """
         if self.left_out or later.left_out:
             return Change.UNKNOWN
         if self.host_digest != later.host_digest or self.marks != later.marks:
@@ -159,20 +171,25 @@ class Reading:
 
 
 class Walker:
-    """Looks into containers, modules, optimizers, records, objects with a ``state_dict``, and the
-    script's own objects, functions, classes and Python modules.  Any other object is a *handle*,
-    such as a file or a logger, and counts by its class and its identity.
+    """Reads values, and returns a :class:`Reading` (a fingerprint) of each.
+
+    It looks into containers, torch modules, optimizers, dataclasses, namespaces, objects with a
+    ``state_dict``, and the script's own objects, functions, classes and Python modules.  Any other
+    object, such as a file or a logger, is a *handle*: only its class and identity are recorded.
 
     Args:
-        skipped: the ids of objects that don't count, such as those that a restore writes to.
-        budget: the ``items``, ``nbytes``, ``elements`` and ``depth`` of each value.
-        ignored: whether a tensor does not count.
-        by_identity: another tensor is a change.  A ``state_dict`` may make new ones at each call.
-        follows_code: it also reads the script's closures, globals, and the plain attributes of
-            its classes and torch modules.
-        kept: attributes and variables that don't count, each with its owner's id or its scope.
-        allowance: the ``work`` for all values together, which the walker spends.  A value that
-            does not fit is left out as a whole, so the allowance changes no digest.
+        skipped: the ids of objects that are not read, such as those that a restore writes to.
+        budget: the limits on ``items``, ``nbytes``, ``elements`` and ``depth`` for each value.
+        ignored: returns True for a tensor that should not be read.
+        by_identity: replacing a tensor with an equal one counts as a change.  Turn it off for a
+            ``state_dict``, which may make new tensors at each call.
+        follows_code: also read the script's closures and globals, and the plain attributes of its
+            classes and torch modules.
+        kept: the attributes and variables that are not read, as pairs of the owner's id (or the
+            variable's scope) and the name.
+        allowance: its ``work`` is the limit for all values together, and the walker subtracts from
+            it.  A value that does not fit is left out as a whole, so the allowance changes no
+            digest.
     """
 
     def __init__(
@@ -196,11 +213,14 @@ class Walker:
         self._readings: dict[int, tuple[Any, Reading]] = {}  # since the last sample, by id
 
     def of(self, value: Any) -> Reading:
-        """Read one value."""
+        """Return the reading of one value."""
         return self.of_each([value])[0]
 
     def of_each(self, values: Iterable[Any]) -> list[Reading]:
-        """Read several, each with its own budget.  They share one sample of their tensors."""
+        """Return a reading of each value.
+
+        Each value has its own budget.  The tensors of all values are sampled together.
+        """
         self._tensors, self._readings = [], {}
         if not self._is_shared:
             self._allowance.work = _UNITS
@@ -210,7 +230,11 @@ class Walker:
         return readings
 
     def start(self, value: Any) -> Reading:
-        """Read a value, but for its tensors' sample.  Torch functions must be disabled."""
+        """Return a reading of ``value`` that lacks its tensors' sample until :meth:`take_sample`.
+
+        The work is subtracted from the allowance; if it is too much, the reading is marked
+        ``left_out``.  Call this under ``torch._C.DisableTorchFunction()``.
+        """
         self._units_max = self._allowance.work_for_one_value()
         if id(value) not in self._readings:
             self._readings[id(value)] = value, self._read(value)
@@ -221,7 +245,7 @@ class Walker:
         return reading
 
     def take_sample(self) -> None:
-        """Complete the readings that :meth:`start` has returned."""
+        """Sample the tensors that :meth:`start` has found, and give the sample to its readings."""
         tensors, self._tensors, self._seen = self._tensors, [], dict[int, object]()
         readings, self._readings = self._readings, {}
         sample = Sample(tensors, self._budget.elements) if tensors else None
@@ -229,7 +253,13 @@ class Walker:
             reading.sample = sample if reading.span is not None else None
 
     def views_of(self, value: Any) -> tuple[View, ...]:
-        """The views that let a watch see all that a digest covers, without ``follows_code``."""
+        """Return the functions that list the parts of ``value`` on which its digest depends.
+
+        A ``Watch`` (``watch.py``) uses these *views* to notice a change without a new reading.  The
+        result is () if there are no parts to watch.  Raises UnwatchableError for a value such as a
+        tensor, which can change without a part being replaced.  The views don't cover what
+        ``follows_code`` adds.
+        """
         if id(value) in self._skipped:
             return ()
         reader = _known_reader(kind := type(value))
@@ -261,7 +291,10 @@ class Walker:
             raise _TooLargeError
 
     def _affordable(self) -> int:
-        """So many items exceed the value's share, so no more need to be copied."""
+        """Return a number of items that is just too large for the work left for the current value.
+
+        Callers copy at most that many, because the value is left out anyway if it has more.
+        """
         return (self._units_max - self._reading.units + 1) * ATOMS_PER_UNIT
 
     def _attributes(self, value: Any) -> dict[str, Any]:
@@ -289,7 +322,10 @@ class Walker:
             _known_reader(kind)(self, value, depth + 1)
 
     def _open(self, value: Any, parts: Any, depth: int) -> None:
-        """Add the parts of ``value``, which may refer to it."""
+        """Add ``parts``, the contents of ``value``, to the reading.
+
+        ``value`` is first marked as seen, so that a part that refers back to it causes no cycle.
+        """
         self._seen[id(value)] = value
         self._add(parts, depth)
 
@@ -321,7 +357,8 @@ class Walker:
         self._parts.append(count)
         if count > len(shown):
             self._reading.holds |= Holds.UNREAD
-        if issubclass(type(value), set | frozenset):  # whose order depends on the process
+        # The order of a set's members depends on the process.
+        if issubclass(type(value), set | frozenset):
             plain = count == len(shown) and set(map(id, map(type, shown))) <= _ATOM_IDS
             if plain:  # each member is encoded whole, and sorted
                 self._spend(count // 4 + sum(map(sys.getsizeof, shown)) // BYTES_PER_UNIT)
@@ -333,21 +370,24 @@ class Walker:
             holds = self._reading.holds
             keys = list(itertools.islice(dict.keys(value), len(shown)))
             if keys and all(type(key) is int and key > _ADDRESS_MIN for key in keys):
-                self._reading.marks += keys  # from id(), so another process has others
+                # These keys seem to come from id(), so another process has different ones.
+                self._reading.marks += keys
             else:
                 self._all(keys, depth)
             self._reading.holds = holds | (self._reading.holds & _OF_KEYS)
         self._all(shown, depth)
         if _has_own_attributes(type(value)) and (held := self._attributes(value)):
             self._add(self._unkept(id(value), held), depth)
-        del self._seen[id(value)]  # a restored copy may not share what the original did
+        # A container is read wherever it occurs, since a restored copy may not be shared as it was.
+        del self._seen[id(value)]
 
     def _text(self, value: str | bytes) -> None:
         self._reading.holds |= Holds.TEXT
         shown = value[: max(self._bytes, _ARRAY_SAMPLE)]
         self._take_bytes(len(shown))
         self._parts += (len(value), shown)
-        if len(shown) < len(value):  # it can't change, only be replaced
+        # A string can't change, only be replaced, so its id stands for the unread rest.
+        if len(shown) < len(value):
             self._reading.holds |= Holds.SAMPLED
             self._reading.marks.append(id(value))
 
@@ -392,7 +432,8 @@ class Walker:
         array = np.asarray(value)
         self._reading.holds |= Holds.ARRAYS
         self._parts.append(array.shape)
-        if array.dtype.hasobject or array.dtype.isalignedstruct:  # whose padding is arbitrary
+        # The bytes of these arrays are addresses or include arbitrary padding, so items are read.
+        if array.dtype.hasobject or array.dtype.isalignedstruct:
             self._add(array.flat[: max(1, self._items) + 1].tolist(), depth)
         elif not array.flags.writeable and issubclass(type(value), np.memmap):
             self._reading.marks.append(Identity(value))  # reading it would wait for a disk
@@ -427,7 +468,12 @@ class Walker:
             self._reading.holds |= Holds.ITERATORS
 
     def _module(self, module: Module, depth: int) -> None:
-        """Read a module.  Its tensors are too many for the budget, so only the allowance counts."""
+        """Add a torch module's parameters, buffers and submodules to the reading.
+
+        They are too many for the budget's ``items``, so they don't count against that limit.  With
+        ``follows_code``, the other attributes of the script's and torchmetrics' modules are read
+        too.
+        """
         held, kind = self._unkept(id(module), self._attributes(module)), type(module)
         self._seen[id(module)] = module
         self._items += 1
@@ -471,7 +517,10 @@ class Walker:
             self._add(Globals(globals_of(value)), depth)
 
     def _namespace(self, value: Globals, depth: int) -> None:
-        """Read a module's globals, except names with a leading underscore, as for the loop."""
+        """Add a Python module's globals to the reading, except kept ones and ``_private`` names.
+
+        The training loop's variables are filtered in the same way.
+        """
         if id(held := value.variables) not in self._skipped and id(held) not in self._seen:
             self._spend(len(held) // ATOMS_PER_UNIT)
             public = {name: part for name, part in list(held.items()) if name[:1] != "_"}
@@ -542,7 +591,13 @@ def _has_own_attributes(container: type) -> bool:
 
 
 def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
-    """Whether an instance's attributes count.  A loader's position belongs to its iterator."""
+    """Whether an instance of ``kind`` has state in its attributes, so the walker reads them.
+
+    This holds for namespaces, ``UserDict``, ``UserList``, most dataclasses, classes with a
+    ``state_dict``, and classes whose module name ``is_own`` accepts (by default the script's).  It
+    never holds for ftrain's and tqdm's classes, or for a data loader, whose position belongs to its
+    iterator.
+    """
     bases = set(map(id, classes(kind)))
     if is_loader(kind) or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):
         return False
@@ -553,7 +608,10 @@ def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
 
 
 def view_method(method: MethodType) -> Collection[Any]:
-    """View a method's function, which decides its name."""
+    """Return a bound method's function in a tuple, or () if that is not a Python function.
+
+    A ``Watch`` uses this view because a method is read by its name, which its function decides.
+    """
     return (method.__func__,) if type(method.__func__) is FunctionType else ()
 
 
