@@ -17,7 +17,7 @@ from ftrain.runtime.script.modules import is_scripts
 
 
 def callers() -> Iterator[FrameType]:
-    """The frames of the calling thread, from the function that iterates this outwards."""
+    """Yield the current thread's frames, from the function that iterates this to the outermost."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         yield frame
@@ -25,10 +25,10 @@ def callers() -> Iterator[FrameType]:
 
 
 def script_frames() -> Iterator[FrameType]:
-    """The frame with the training loop, and then the script's own functions that led to it.
+    """Yield the frame with the training loop, and then the script's own functions that called it.
 
-    The first one is the innermost function outside ftrain, even if it belongs to a library.
-    Generators are skipped, because they only wrap the steps, as a progress bar does.
+    The first frame is the innermost one outside ftrain and ``contextlib``, even if it belongs to a
+    library.  Generators are skipped, because they only wrap the steps, as a progress bar does.
     """
     is_first = True
     for frame in callers():
@@ -41,9 +41,10 @@ def script_frames() -> Iterator[FrameType]:
 
 
 def loop_frame() -> FrameType | None:
-    """The frame that iterates the generator from which this is called, directly or not.
+    """Return the frame that iterates the generator which is running on this thread's stack.
 
-    Generators that wrap that generator are skipped.
+    Call this from a generator such as ``Session.steps()``, or from a function that it calls.  Other
+    generators that wrap it are skipped.  The result is None if there is no such frame.
     """
     has_met_generator = False
     for frame in callers():
@@ -75,7 +76,7 @@ def function_name(frame: FrameType) -> str:
 
 
 def local_scope(frame: FrameType) -> str:
-    """The scope of the frame's local variables."""
+    """Return ``module:function``, the scope name of the frame's local variables."""
     return f"{module_name(frame)}:{function_name(frame)}"
 
 
@@ -115,7 +116,11 @@ def visible_variables(frame: FrameType) -> dict[str, Any]:
 
 
 def variables_by_scope(frame: FrameType) -> dict[str, dict[str, Any]]:
-    """The frame's globals and then its locals, if it has any, each under its scope."""
+    """Return a dict from scope name to variables: the frame's globals, and then its locals.
+
+    The globals are the live dict, and the locals are a copy.  A module's top level has only
+    globals.
+    """
     scopes = {module_name(frame): frame.f_globals}
     if is_function(frame) or frame.f_locals is not frame.f_globals:
         scopes[local_scope(frame)] = local_variables(frame)

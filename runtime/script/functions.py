@@ -1,4 +1,7 @@
-"""Looks into the script's functions without calling them: closures, defaults and globals."""
+"""Looks into the script's functions without calling them: closures, defaults and globals.
+
+A *scope* is a name for a set of variables, such as ``module:function`` for a function's locals.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +26,18 @@ _PARTIAL_FIELDS = ("func", "args", "keywords")
 
 @dataclass(frozen=True, slots=True)
 class Globals:
-    """The variables of one of the script's Python modules, as a part of its functions."""
+    """Wraps the globals of a script's module where :func:`parts_of_code` returns them."""
 
     variables: Mapping[str, Any]
 
 
 def module_of_function(function: FunctionType) -> str:
-    """The module that has the function's code.  ``functools.wraps`` does not change this answer."""
+    """Return the name of the module with the function's code, even after ``functools.wraps``."""
     return str(function.__globals__.get("__name__"))
 
 
 def defining_module(value: object) -> str:
-    """:func:`module_of_function` for any callable; "" if it is not a Python function or method."""
+    """Return the name of the module with a callable's code; "" if it has no Python globals."""
     return str(getattr(value, "__globals__", {}).get("__name__", ""))
 
 
@@ -44,7 +47,10 @@ def own_scope(function: FunctionType) -> str:
 
 
 def closure_scope(function: FunctionType) -> str:
-    """The scope of the function's closure: that of the function in which it was defined."""
+    """Return the scope of the function's closure, as ``module:enclosing function``.
+
+    For a function that is not nested in another, the result is ``module:``.
+    """
     outer = function.__code__.co_qualname.rpartition(".<locals>.")[0]
     return f"{module_of_function(function)}:{outer}"
 
@@ -74,13 +80,20 @@ def mentioned_names(function: FunctionType) -> tuple[str, ...]:
 
 
 def local_names_of(value: Any) -> tuple[str, ...]:
-    """The parameters and local variables of a function, behind its decorators; none for others."""
+    """Return the names of a function's parameters and local variables, after unwrapping decorators.
+
+    The result is empty if ``value`` has no Python code.
+    """
     code = getattr(inspect.unwrap(value), "__code__", None)
     return () if code is None else tuple(code.co_varnames)
 
 
 def with_variables(function: FunctionType, values: Mapping[str, Any]) -> FunctionType:
-    """A copy of the function that sees other ``values`` in its closure and its globals."""
+    """Return a copy of the function in which the variables named in ``values`` have those values.
+
+    A name replaces the closure variable of that name if there is one, and otherwise a global.  The
+    original function and its module are not changed.
+    """
     cells = closure_cells(function)
     closure = (CellType(values[name]) if name in values else cell for name, cell in cells.items())
     new_globals = {name: value for name, value in values.items() if name not in cells}
@@ -99,9 +112,12 @@ def code_name(value: Any) -> str:
 
 
 def parts_of_code(value: Any) -> dict[str, Any]:
-    """The values that a class, function, method or partial holds, by name.
+    """Return the values that a class, function, method or partial holds, by name.
 
-    Of a library's class or function, it returns only what a decorator has wrapped.
+    A method holds its object and its function, and a partial its function and arguments.  A class
+    holds the members that the script's own classes define, without the dunder names.  A function of
+    the script holds its globals, attributes, defaults and closure.  For a library's function, only
+    ``__wrapped__`` is returned, if it has that.
     """
     kind = type(value)
     if kind is MethodType:
@@ -124,7 +140,10 @@ def parts_of_code(value: Any) -> dict[str, Any]:
 
 
 def functions_of(member: Any) -> list[FunctionType]:
-    """The functions behind a method or a property, also those that a decorator has wrapped."""
+    """Return the Python functions that implement a class member, such as a method or a property.
+
+    Functions that a decorator has wrapped are included.  Other kinds of value give an empty list.
+    """
     kind = type(member)
     candidates = [member]
     if issubclass(kind, property):
@@ -148,7 +167,11 @@ def is_set_by_class(kind: type, name: str) -> bool:
 
 
 def may_call_inherited(function: FunctionType, method: str, others: Collection[str]) -> bool:
-    """Whether the function may call a base class's ``method``, or any method among ``others``."""
+    """Whether the function may call a base class's ``method``, or any method named in ``others``.
+
+    The first means ``super().method`` or ``SomeClass.method`` in its bytecode.  For ``others``, any
+    use of the name counts.
+    """
     variables = function.__globals__ | closure_of(function)
     for code in code_in(function.__code__):
         if not set(others).isdisjoint(code.co_names):
@@ -161,7 +184,7 @@ def may_call_inherited(function: FunctionType, method: str, others: Collection[s
 
 
 def runs_script_code(kind: type, *names: str) -> bool:
-    """Whether the class's method or property of one of these names is the script's own."""
+    """Whether one of ``names`` is a method or property of the class that the script has written."""
     for name in names:
         definers = (base for base in classes(kind) if name in class_members(base))
         member = class_members(next(definers, object)).get(name)
@@ -171,7 +194,10 @@ def runs_script_code(kind: type, *names: str) -> bool:
 
 
 def view_function(function: FunctionType) -> Collection[Any]:
-    """Returns all objects that a function refers to, so that a watch notices when one changes."""
+    """Return a function's code, globals dict, defaults, attributes and closure as a flat list.
+
+    A caller compares this list with an earlier one to notice that one of the objects was replaced.
+    """
     variables = function.__globals__
     parts = [function.__code__, variables, variables.get("__name__")]
     parts += function.__defaults__ or ()

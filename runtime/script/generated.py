@@ -1,4 +1,7 @@
-"""The parts of names and commands that differ in each launch: time stamps and job ids."""
+"""Masks the parts of names and commands that differ in each launch: time stamps and job ids.
+
+This lets ftrain recognize a job that the cluster's scheduler has requeued as the same command.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +22,23 @@ _JOB_ID_VARIABLES = (
 
 
 def job_ids() -> tuple[str, ...]:
-    """The scheduler's ids of this job, longest first.  PBS's also count without their server."""
+    """Return the ids that a scheduler such as Slurm has set in the environment, longest first.
+
+    For a PBS id such as ``123.server``, the number ``123`` is included too.
+    """
     whole = set(filter(None, map(variable, _JOB_ID_VARIABLES)))
     numbers = {one.partition(".")[0] for one in whole if re.match(r"\d+\.", one)}
     return tuple(sorted(whole | numbers, key=lambda one: (-len(one), one)))
 
 
 def without_times(text: str) -> str:
-    """``text`` with a mask for time stamps, UUIDs and the names of temporary folders."""
+    """Return ``text`` with ``*`` in place of time stamps, UUIDs and temporary folders' names."""
     temporary = re.escape(tempfile.gettempdir())
     return Rules.TIME_STAMP.sub(MASK, re.sub(rf"({temporary}/tmp)\w{{8}}\b", rf"\1{MASK}", text))
 
 
 def without_job_ids(text: str, ids: Collection[str], mask: str = MASK) -> str:
-    """``text`` with ``mask`` for each of the ``ids`` that is not a part of a longer number."""
+    """Return ``text`` with each of ``ids`` replaced by ``mask``, except inside a longer number."""
     if not ids:
         return text
     any_id = "|".join(map(re.escape, ids))
@@ -40,7 +46,10 @@ def without_job_ids(text: str, ids: Collection[str], mask: str = MASK) -> str:
 
 
 def differs_by_job_id(before: str, now: str, ids: Collection[str]) -> bool:
-    """Whether ``before`` is ``now`` with another job's id in the places of this job's ``ids``."""
+    """Whether the texts differ, but only where ``now`` contains one of this job's ``ids``.
+
+    In those places, ``before`` must have something that looks like another job's id.
+    """
     pieces = without_job_ids(now, ids, "\0").split("\0")
     # Another id has the form of this one: a number, or else any name.
     other_id = r"\d+" if all(one.isdigit() for one in ids) else r"[\w.\[\]-]+"
@@ -49,21 +58,26 @@ def differs_by_job_id(before: str, now: str, ids: Collection[str]) -> bool:
 
 
 def command_digests(arguments: Sequence[str]) -> tuple[str, str]:
-    """Digests of a script's arguments, of which at least one is equal in a requeued job.
+    """Return two digests of a script's arguments, of which at least one survives a requeue.
 
-    The first has no job ids.  The second keeps them, since a setting may happen to equal one.
+    Both ignore time stamps and the values of options such as hosts and ports.  The first also
+    ignores job ids.  The second keeps them, since a setting may happen to equal a job id.
     """
     text = _lasting_text(arguments)
     return _digest(without_job_ids(text, job_ids())), _digest(text)
 
 
 def is_same_command(first: Collection[str], second: Collection[str]) -> bool:
-    """Whether two results of :func:`command_digests` are of the same arguments."""
+    """Whether two results of :func:`command_digests` share a digest, and so mean one command."""
     return not set(first).isdisjoint(second)
 
 
 def is_same_text(before: Sequence[str], now: Sequence[str]) -> bool:
-    """:func:`is_same_command` for the arguments of an earlier job, whose ids are not known."""
+    """Whether an earlier job's arguments, ``before``, are the same command as this job's, ``now``.
+
+    Time stamps and the values of options such as hosts and ports are ignored.  The earlier job's
+    ids are not known, so any id is accepted where ``now`` has one of this job's.
+    """
     # differs_by_job_id() marks the ids with the character that separates the arguments.
     old, new = (_lasting_text(one).replace("\0", "\n") for one in (before, now))
     return old == new or differs_by_job_id(old, new, job_ids())
@@ -74,5 +88,5 @@ def _lasting_text(arguments: Sequence[str]) -> str:
 
 
 def _digest(text: str) -> str:
-    """32 bits, too few to confirm a guessed secret for certain."""
+    """Return a 32-bit hash of ``text``: too short to confirm a guessed secret for certain."""
     return hashlib.sha256(ascii(text).encode()).hexdigest()[:8]

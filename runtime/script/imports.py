@@ -1,11 +1,13 @@
 """Finds the library imports that a script executes before anything else, without running it.
 
 The fork server may run these ahead of the script, because nothing that precedes them can affect
-them. The scan follows the script's own modules, and ends at the first statement that could:
-anything but an import, a definition, or a constant assigned to an environment variable.
+them.  The scan follows imports into the script's own modules.  It *ends*, which means that it
+collects no more statements, at the first statement that could affect an import: anything but an
+import, a definition, or a constant assigned to an environment variable.
 
-The modules after that point matter only for imports that the server would move ahead of them.  An
-editable install has hundreds, so they are read on demand.
+The script's modules after that point are still searched for imports and for writes to the
+environment.  They matter only for imports that the server would move ahead of them.  An editable
+install has hundreds of modules, so they are read on demand.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ from ftrain.runtime.script.syntax import last_name
 
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 
-_START_BYTES = 1 << 19  # of source: about a tenth of a second
+# start() reads about this much source, which takes about a tenth of a second.
+_START_BYTES = 1 << 19
 # Under ``-m`` these count as libraries too.  Their ``__init__`` has a call that would end the scan.
 _LIBRARY_PROGRAMS = frozenset({"torchtitan"})
 _ENVIRONMENT_WRITERS = frozenset({"setdefault", "update", "pop", "popitem", "clear"})
@@ -38,13 +41,13 @@ _ENVIRONMENT_WRITERS = frozenset({"setdefault", "update", "pop", "popitem", "cle
 
 @dataclass(frozen=True, slots=True)
 class Import:
-    """``import module``, or ``from module import names``."""
+    """One import statement: ``import module``, or ``from module import names``."""
 
     module: str
     names: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        """The statement."""
+        """Return the import statement as Python source."""
         if self.names:
             return f"from {self.module} import {', '.join(self.names)}"
         return f"import {self.module}"
@@ -52,7 +55,11 @@ class Import:
 
 @dataclass(frozen=True, slots=True)
 class SetVariable:
-    """``os.environ[name] = value``, or ``os.environ.setdefault(name, value)``."""
+    """A statement that sets an environment variable to a constant.
+
+    It is ``os.environ[name] = value`` if ``overwrite`` is true, and otherwise
+    ``os.environ.setdefault(name, value)``.
+    """
 
     name: str
     value: str
@@ -61,18 +68,35 @@ class SetVariable:
 
 @dataclass(slots=True)
 class ScriptImports:
-    """The result of a scan.  Only ``statements`` is complete before the scanner is."""
+    """What a :class:`ScriptScanner` has found.
 
-    statements: list[Import | SetVariable] = field(default_factory=list)  # in the script's order
-    attributes: list[str] = field(default_factory=list)  # "transformers.Trainer", used anywhere
-    later_packages: set[str] = field(default_factory=set)  # imported after the scan's end
-    later_variables: set[str] = field(default_factory=set)  # written after it
-    patched: set[str] = field(default_factory=set)  # packages whose attributes it assigns
+    ``statements`` is complete after the scanner's ``start()``.  The other fields are complete only
+    once its ``advance()`` has returned False.
+    """
+
+    # The fork server may run these statements in advance.  They are in the script's order.
+    statements: list[Import | SetVariable] = field(default_factory=list)
+    # The script uses these attributes of imported names somewhere, as "transformers.Trainer".
+    attributes: list[str] = field(default_factory=list)
+    # The script imports these packages, and writes these environment variables, after the scan's
+    # end.
+    later_packages: set[str] = field(default_factory=set)
+    later_variables: set[str] = field(default_factory=set)
+    # The script assigns or deletes attributes of these packages.
+    patched: set[str] = field(default_factory=set)
     files: list[FileStamp] = field(default_factory=list)
 
 
 class ScriptScanner:
-    """Scans a script file or a module for ``python -m``; ``directory`` is first in ``sys.path``."""
+    """Scans a script and its own modules, and collects the result in ``found``.
+
+    Call :meth:`start` once, and then :meth:`advance` for the rest of the result.
+
+    Args:
+        target: the script's path, or the name of a module for ``python -m``.
+        module: whether ``target`` is a module's name.
+        directory: the first entry of the script's ``sys.path``.
+    """
 
     def __init__(self, target: str, *, module: bool, directory: str) -> None:
         self.found = ScriptImports()
@@ -89,7 +113,11 @@ class ScriptScanner:
         self._used: dict[str, None] = {}
 
     def start(self) -> None:
-        """Find the statements, and read the nearest other modules, so that edits to them show."""
+        """Fill ``found.statements`` with the statements that the fork server may run in advance.
+
+        It then reads more of the script's modules, nearest first and up to a size limit, so that
+        the files they import are in ``found.files`` and edits to them can be noticed.
+        """
         if self._is_module:
             self._follow_main_module(self._target)
         else:
@@ -98,14 +126,18 @@ class ScriptScanner:
             self._read(*self._unread.popleft())
 
     def advance(self) -> bool:
-        """Read or search one more file.  False once the result is complete."""
+        """Parse or search one more of the script's files, and return True.
+
+        If no file is left, it fills ``found.attributes`` and returns False: ``found`` is complete.
+        """
         if self._unread:
             self._read(*self._unread.popleft())
             return True
         if self._unsearched:
             try:
                 self._search(self._unsearched.popleft())
-            except RecursionError:  # an expression that is too deep to scan
+            except RecursionError:
+                # An expression is nested too deeply to scan.
                 self._end_unknown()
             return True
         # A lazy module that is loaded early would keep what the script replaces before its use.
@@ -114,7 +146,10 @@ class ScriptScanner:
         return False
 
     def _search(self, tree: ast.Module) -> None:
-        """Add what a file does with libraries and the environment anywhere."""
+        """Record a file's writes to the environment, and the imported names it uses or patches.
+
+        The whole file is searched, including the bodies of its functions.
+        """
         nodes = list(ast.walk(tree))
         aliases = dict(pair for node in nodes for pair in _aliases(node))
         for node in nodes:
@@ -136,7 +171,10 @@ class ScriptScanner:
             self._follow_spec(spec, "__main__" if spec is specs[-1] else spec.name)
 
     def _follow_file(self, path: str, name: str, package: str) -> None:
-        """Scan one of the script's own files, once.  After the end, their order does not matter."""
+        """Add one of the script's own files to ``found.files`` and scan it, unless it is known.
+
+        If the scan has ended, the file is only queued, because the order no longer matters.
+        """
         if path in self._paths:
             return
         self._paths.add(path)
@@ -153,16 +191,18 @@ class ScriptScanner:
             self._read_bytes += len(source)
             self._unsearched.append(tree)
             self._follow_block(tree.body, name, package)
-        except (OSError, SyntaxError, ValueError, RecursionError):  # the ranks report real errors
+        except (OSError, SyntaxError, ValueError, RecursionError):
+            # If the file really has an error, the ranks will report it.
             self._end_unknown()
 
     def _end_unknown(self) -> None:
-        """End the scan at code that can't be read, and so may set any variable."""
+        """End the scan at unreadable code, and record that any environment variable may be set."""
         self._ended = True
         self.found.later_variables.add(ANY_VARIABLE)
 
     def _follow_spec(self, spec: ModuleSpec, name: str) -> None:
-        if spec.origin is not None:  # a namespace package has no code
+        # A namespace package has no origin, and no code.
+        if spec.origin is not None:
             self._follow_file(spec.origin, name, spec.parent or "")
 
     def _follow_block(self, block: Sequence[ast.stmt], name: str, package: str) -> None:
@@ -172,7 +212,8 @@ class ScriptScanner:
                     self._follow_import(statement)
             elif isinstance(node, ast.If) and (taken := _known_condition(node, name)) is not None:
                 self._follow_block(node.body if taken else node.orelse, name, package)
-            elif isinstance(node, ast.Try):  # an import that fails ends the preloading
+            elif isinstance(node, ast.Try):
+                # The handlers are skipped, because an import that fails ends the preloading.
                 self._follow_block([*node.body, *node.orelse, *node.finalbody], name, package)
             elif not self._ended and (assignment := _constant_assignment(node)):
                 self.found.statements.append(assignment)
@@ -196,15 +237,16 @@ class ScriptScanner:
             self.found.statements.append(statement)
 
     def _requires_own_code(self, library: str) -> bool:
-        """Whether its metadata names a package of the user's, as peft names a cloned transformers.
+        """Whether ``library`` depends on a package that is the user's code and is not imported yet.
 
-        A server that imported that package would have to be replaced, and import torch again.
+        An example is peft with a cloned transformers.  A fork server that imported the user's
+        package would have to be replaced, and import torch again.
         """
         specs = (next(_find_specs(name), None) for name in _missing_requirements(library))
         return any(spec is not None and spec.origin and self._is_own(spec) for spec in specs)
 
     def _is_own(self, spec: ModuleSpec) -> bool:
-        """The user's code, which includes editable installs and source trees on PYTHONPATH."""
+        """Whether a module is the user's code, as editable installs and trees on PYTHONPATH are."""
         if spec.name == "ftrain":
             return False
         paths = [spec.origin] if spec.origin else list(spec.submodule_search_locations or ())
@@ -232,7 +274,10 @@ def imported_packages(source: bytes) -> set[str]:
 
 
 def _find_specs(name: str) -> Iterator[ModuleSpec]:
-    """The specs of a module's packages and its own, as far as they exist. Imports nothing."""
+    """Yield the specs of ``a``, ``a.b`` and ``a.b.c`` for the name ``a.b.c``, importing nothing.
+
+    It stops at the first of these modules that does not exist.
+    """
     top, *rest = name.split(".")
     try:
         spec = importlib.util.find_spec(top)
@@ -317,7 +362,11 @@ def _is_names(target: ast.expr) -> bool:
 
 
 def _is_harmless(expression: ast.AST) -> bool:
-    """No effect on later imports, and no look at what they would change."""
+    """Whether evaluating the expression neither affects later imports nor depends on them.
+
+    It must not mention ``environ`` or ``modules``, and may call only functions on a list of
+    harmless ones.
+    """
     harmless = StartGuesses.CALLS_WITHOUT_EFFECT_ON_IMPORTS
     return not any(
         last_name(node) in ("environ", "modules")
@@ -342,7 +391,11 @@ def _written_variables(node: ast.AST) -> list[str]:
 
 
 def _aliases(node: ast.AST) -> Iterator[tuple[str, str]]:
-    """The names that an import binds, each with what it stands for."""
+    """Yield each name that an import statement binds, with the dotted name that it stands for.
+
+    ``import numpy as np`` gives ``("np", "numpy")``.  Relative imports and other nodes give
+    nothing.
+    """
     if isinstance(node, ast.Import):
         for alias in node.names:
             top = alias.name.partition(".")[0]
@@ -353,7 +406,11 @@ def _aliases(node: ast.AST) -> Iterator[tuple[str, str]]:
 
 
 def _dotted(node: ast.AST, aliases: dict[str, str]) -> str:
-    """``transformers.Trainer`` for ``hf.Trainer``; empty unless it starts with an imported name."""
+    """Return the full dotted name of an expression, with its import alias resolved.
+
+    After ``import transformers as hf``, ``hf.Trainer`` gives "transformers.Trainer".  The result is
+    "" unless the expression starts with a name in ``aliases``.
+    """
     if isinstance(node, ast.Attribute):
         owner = _dotted(node.value, aliases)
         return owner and f"{owner}.{node.attr}"

@@ -1,4 +1,10 @@
-"""``Look``: the script's variables and its objects' attributes at one step boundary."""
+"""Defines ``Look``, a collection of the script's variables and attributes at one step boundary.
+
+ftrain's checks fill one and search it, for example for values that a restart would lose.  It refers
+to the live values and does not copy them.  An *owner* is an object whose attributes are collected.
+A *scope* names a set of variables: ``module`` for globals, and ``module:function`` for locals.  A
+*label* is a text that identifies a value in every process.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +36,14 @@ from ftrain.runtime.script.objects import (
 FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
 FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
 FRAMEWORKS |= {"lightning_fabric", "transformer_engine", "megatron", *sys.stdlib_module_names}
-_TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
-_UNITS = 1 << 15  # of work, for reading the values of a look
-_UNITS_PER_LAYER = 32  # more, which suffices for about four unregistered copies of the models
+_TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # torch's own attributes
+# Reading the values of a Look may take this many units of work, and some more for each layer.
+# The amount per layer suffices for about four unregistered copies of the models.
+_UNITS = 1 << 15
+_UNITS_PER_LAYER = 32
 
 Key = tuple[Any, str]
-"""A scope or an owner's id, and a name."""
+"""Identifies a variable as ``(scope, name)``, or an attribute as ``(id of its owner, name)``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,68 +56,89 @@ class Loop:
 
 @dataclass(slots=True)
 class Owner:
-    """An object whose attributes are looked at."""
+    """An object whose attributes a :class:`Look` collects, and the place where it was found."""
 
     value: Any
-    saved: bool  # whether its own methods for saving are called
-    variable: tuple[str, str] | None = None  # through which it was found
-    path: str = ""  # an expression for it in that variable's scope
-    parent: tuple[int, str] | None = None  # the owner and attribute that hold it
-    label: str = ""  # identifies it in any process
+    saved: bool  # whether the object's own methods for saving are called
+    variable: tuple[str, str] | None = None  # the scope and name of the variable that leads to it
+    path: str = ""  # an expression for the object in that variable's scope
+    parent: tuple[int, str] | None = None  # the id of the owner that holds it, and the attribute
+    label: str = ""  # identifies the object in any process
 
 
 @dataclass(slots=True)
 class HeldObject:
-    """A library's object, or a container of such, that ``attribute`` of a layer leads to."""
+    """A library's object, or a container of such objects, that a model's layer holds.
+
+    ``value`` is the attribute named ``attribute`` of ``layer``, or is nested inside that attribute.
+    """
 
     value: Any
     layer: Module
     attribute: str
-    path: str  # from the layer's class
+    path: str  # an expression for the value, which starts with the name of the layer's class
 
 
 @dataclass(slots=True)
 class Look:
-    """What there is between two steps."""
+    """The script's variables and its objects' attributes between two steps.
+
+    ``values`` has them all, by :data:`Key`.  The other fields say where they were found, and which
+    objects a restore sets.
+    """
 
     # What is left out: the values that ftrain.keep() saves, and FSDP's stand-ins for parameters.
     kept: Container[Key] = ()
     is_gathered_weight: Callable[[object], bool] = lambda _: False
 
     loops: list[Loop] = field(default_factory=list)  # innermost first
-    modules: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # their globals
+    modules: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # globals, by module name
     owners: dict[int, Owner] = field(default_factory=dict)
     values: dict[Key, Any] = field(default_factory=dict)
     held_objects: dict[str, HeldObject] = field(default_factory=dict)  # by label
-    held: dict[Key, Any] = field(default_factory=dict)  # their attributes, by label and name
+    # These are the attributes of the held objects, by the object's label and the attribute's name.
+    held: dict[Key, Any] = field(default_factory=dict)
     saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
-    data: set[int] = field(default_factory=set)  # those of the loader and its parts
-    user: set[int] = field(default_factory=set)  # those in session.state
+    data: set[int] = field(default_factory=set)  # the ids of the loader and its parts
+    user: set[int] = field(default_factory=set)  # the ids of the objects in session.state
     # The attributes of a Trainer subclass that are saved automatically: holder's id, and name.
     covered: set[tuple[int, Any]] = field(default_factory=set)
     models: set[str] = field(default_factory=set)  # names that hold a module
     sessions: set[str] = field(default_factory=set)  # names that hold the Session
-    layers: list[Module] = field(default_factory=list)  # all of the registered models
+    layers: list[Module] = field(default_factory=list)  # all modules of the registered models
     loader: Any = None
     has_trainer: bool = False
     left_out: list[str] = field(default_factory=list)  # labels of what a limit has cut short
 
     def allowance(self) -> Budget:
-        """The work that reading the values may take.  Of the script, only the models raise it."""
+        """Return the budget of work for reading the collected values.
+
+        It is a fixed amount plus an amount for each layer of the models.  Nothing else in the
+        script raises it.
+        """
         return Budget(work=_UNITS + _UNITS_PER_LAYER * len(self.layers))
 
     def first_parts(self, parts: Mapping[str, Any], label: str) -> dict[str, Any]:
-        """As many attributes or variables as one object may add.  More are noted as left out."""
+        """Return the first ``PARTS_MAX`` of an object's attributes or of a scope's variables.
+
+        If ``parts`` has more, ``label`` is appended to ``left_out``.
+        """
         if len(parts) > PARTS_MAX:
             self.left_out.append(label)
         return dict(islice(parts.items(), PARTS_MAX))
 
     def is_restored(self, value: object) -> bool:
-        """Whether a restore sets this object."""
+        """Whether a restore sets ``value``: its id is in ``saved``, ``data`` or ``user``."""
         return id(value) in self.saved or id(value) in self.data or id(value) in self.user
 
     def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
-        """Add an object and its attributes, which it returns."""
+        """Record ``owner`` and its attributes, and return the added pairs of name and value.
+
+        Attributes that ftrain already saves, and torch's own attributes of modules and optimizers,
+        are left out.  A module's non-persistent buffers are included.  It also adds the Python
+        modules that define the object's classes to ``modules``, and the names of submodules to
+        ``models``.
+        """
         kind, key = type(owner.value), id(owner.value)
         self.owners[key] = owner
         for name in map(module_of, own_classes(kind)):
@@ -131,7 +160,10 @@ class Look:
 
 
 def own_classes(kind: type) -> list[type]:
-    """The class and its bases, without those of the frameworks; none for a metric."""
+    """Return the class and its bases, without those from the packages in ``FRAMEWORKS``.
+
+    The list is empty for any class that derives from one of torchmetrics.
+    """
     packages = [(one, module_of(one).partition(".")[0]) for one in classes(kind)]
     if any(package == "torchmetrics" for _, package in packages):
         return []
@@ -139,12 +171,15 @@ def own_classes(kind: type) -> list[type]:
 
 
 def is_metric(value: object) -> bool:
-    """Whether it is one of torchmetrics, which only collects what is logged."""
+    """Whether ``value`` is a torchmetrics module, which only collects values for logging."""
     return issubclass(type(value), Module) and "torchmetrics" in packages_of(type(value))
 
 
 def is_plain(value: object) -> bool:
-    """Whether it is a namespace or one of the script's objects, with no ``state_dict``."""
+    """Whether ``value`` is a namespace or an instance of a script's class, with no ``state_dict``.
+
+    Classes, tuples, dicts, lists, tensors and the script's iterators don't count.
+    """
     kind = type(value)
     if is_atom(value) or issubclass(kind, type | tuple | dict | list | torch.Tensor):
         return False

@@ -37,7 +37,10 @@ def loops_around(nodes: Iterable[ast.AST], line: int) -> list[AnyLoop]:
 
 
 def advancing_loop(frame: FrameType, tree: ast.Module) -> ast.For | None:
-    """The ``for`` loop whose next item the frame waits for; ``tree`` is the frame's file."""
+    """Return the ``for`` statement whose next item the frame is fetching; None if there is none.
+
+    ``tree`` is the syntax tree of the frame's file.
+    """
     if not bytecode.is_fetching_item(frame):
         return None
     for loop in loops_around(nodes_in(tree), frame.f_lineno):
@@ -47,7 +50,11 @@ def advancing_loop(frame: FrameType, tree: ast.Module) -> ast.For | None:
 
 
 def exits_in(nodes: Iterable[ast.AST], *, in_inner_loop: bool = False) -> Iterator[ast.AST]:
-    """The statements that leave a loop, given the ``nodes`` of its body."""
+    """Yield the ``break``, ``return`` and ``sys.exit(0)`` statements that leave a loop.
+
+    ``nodes`` is the loop's body.  ``in_inner_loop`` says that the nodes are in a nested loop, where
+    a ``break`` does not count.  Nested functions and classes are not searched.
+    """
     for node in nodes:
         is_break = isinstance(node, ast.Break) and not in_inner_loop
         if is_break or isinstance(node, ast.Return) or _exits_program(node):
@@ -69,13 +76,14 @@ def _exits_program(node: ast.AST) -> bool:
 
 
 class LoopExits:
-    """The exits of the loop that iterates the generator in which this object is created.
+    """Tells whether the script's loop may be left in a step before the optimizer's update.
 
-    If the script leaves a step before its update, ftrain saves the state from before that step,
-    and so it has to prepare that in every step.  :attr:`before_update` says whether it must.
+    Create it inside the generator that the loop iterates.  If the script leaves a step before its
+    update, ftrain saves the state from before that step, and so it has to prepare that state in
+    every step.  :attr:`before_update` says whether that is necessary.
 
     Attributes:
-        source: the loop's syntax; None if it has no source, or is no ``for`` statement.
+        source: the loop's syntax node; None if it has no source, or is no ``for`` statement.
         has_exit: whether the loop's source has an exit.
         before_update: whether the loop may be left before a step's update.
     """
@@ -96,7 +104,12 @@ class LoopExits:
         self._awaits_update = self.has_exit and not is_unpredictable
 
     def updating(self) -> None:
-        """Called while an optimizer steps.  The first call finds that statement in the loop."""
+        """Clear :attr:`before_update` if the optimizer's update precedes all of the loop's exits.
+
+        Call this while an optimizer steps, when the loop's frame is at the line of the update.
+        Only the first call has an effect.  No call has one if the loop has no exit, or iterates
+        something like ``zip`` that may drop a step.
+        """
         if not self._awaits_update:
             return
         self._awaits_update = False
@@ -118,7 +131,7 @@ def _may_drop_a_step(loop: ast.For) -> bool:
 
 
 def _updates_first(body: Iterable[ast.stmt], update_line: int) -> bool:
-    """Whether every path from the start of ``body`` to an exit runs the update."""
+    """Whether the optimizer's update at ``update_line`` surely runs before any exit in ``body``."""
     for statement in body:
         if has_line(statement, update_line):
             if isinstance(statement, ast.With):
@@ -136,7 +149,7 @@ def _updates_first(body: Iterable[ast.stmt], update_line: int) -> bool:
 
 
 class Place(NamedTuple):
-    """An instruction of the script."""
+    """A position in the script's bytecode: one instruction, or a whole function."""
 
     code: CodeType
     offset: int | None = None  # None: any instruction of that code
@@ -153,12 +166,16 @@ class Reason(Enum):
 
 
 def function_of(frame: FrameType) -> Place:
-    """The place that stands for the frame's whole function."""
+    """Return a :class:`Place` that matches every instruction of the frame's function."""
     return Place(frame.f_code)
 
 
 def loop_head() -> Place | None:
-    """Called in a generator that has just started: the ``for`` statement that iterates it."""
+    """Return the place of the ``for`` statement that iterates the calling generator.
+
+    Call this when the generator has just started.  The result is None if the generator is advanced
+    in another way, such as by ``next()``.
+    """
     frame = loop_frame()
     if frame is None or not bytecode.is_fetching_item(frame):
         return None
@@ -166,10 +183,12 @@ def loop_head() -> Place | None:
 
 
 def how_left(head: Place | None) -> tuple[Reason, Place | None]:
-    """Called in a generator that is being closed: why and where its loop was left.
+    """Return why the script has left the loop over the calling generator, and at which place.
 
-    Python closes a generator in the same way for a ``break`` and for an exception, and does not
-    show it the exception.  So this looks at the instruction that has dropped the generator.
+    Call this while the generator is being closed.  Python closes a generator in the same way for a
+    ``break`` and for an exception, and does not show it the exception.  So this looks at the
+    instruction that has dropped the generator.  If the loop's frame is not found, the result is
+    ``(Reason.EXCEPTION, None)``.
 
     Args:
         head: what :func:`loop_head` returned when the generator started.
@@ -187,7 +206,10 @@ def how_left(head: Place | None) -> tuple[Reason, Place | None]:
 
 
 def left_by_break() -> bool:
-    """Called in a generator that is being closed: whether ``break`` or ``return`` has closed it."""
+    """Whether ``break`` or ``return`` has left the loop over the calling generator.
+
+    Call this while the generator is being closed.
+    """
     frame = loop_frame()
     return frame is not None and bytecode.is_dropping_iterator(frame)
 

@@ -31,7 +31,10 @@ def is_scripts(module: str) -> bool:
 
 
 def has_met_installed_module() -> bool:
-    """Whether :func:`is_scripts` has found an installed module outside ``site-packages``."""
+    """Whether any call of :func:`is_scripts` so far found a library outside ``site-packages``.
+
+    ``pip install --target`` installs such libraries.
+    """
     return any(_installed_files.values())
 
 
@@ -47,6 +50,7 @@ def _is_installed(module: str, path: str) -> bool:
 def is_outside_site_packages(module: str) -> bool:
     """Whether the module's file is outside ``site-packages``, the standard library and ftrain.
 
+    The answer is True for ``__main__``, and False for a module that is not loaded or has no file.
     The form of saved state depends on this answer, so it must not change between releases.
     """
     if module == "__main__" or module.startswith("ftrain."):

@@ -34,7 +34,7 @@ _KEY_LENGTH_MAX = 4096
 
 
 class Identity:
-    """A weak reference that equals another one to the same object."""
+    """Identifies an object without keeping it alive.  Two are equal if their object is the same."""
 
     def __init__(self, value: object) -> None:
         self._reference = weakref.ref(value)
@@ -44,13 +44,19 @@ class Identity:
 
 
 def writes(tensor: torch.Tensor) -> int:
-    """How often it was written to, other than through ``.data``."""
+    """Return the tensor's version counter, which counts in-place writes except through ``.data``.
+
+    An inference tensor has no counter, and gives 0.
+    """
     with torch._C.DisableTorchFunction():
         return 0 if tensor.is_inference() else tensor._version
 
 
 def generator_state(value: Any) -> Any:
-    """The state of a random number generator, as built-in values and arrays; else None."""
+    """Return the state of a Python, torch or NumPy random number generator, for comparisons.
+
+    The result is None for any other value, and for ``random.SystemRandom``, which has no state.
+    """
     kind = type(value)
     if issubclass(kind, random.Random):
         return None if issubclass(kind, random.SystemRandom) else random.Random.getstate(value)
@@ -62,7 +68,7 @@ def generator_state(value: Any) -> Any:
 
 
 def source_of(generator: Any) -> Any:
-    """The object that has a generator's state: for NumPy's, its bit generator."""
+    """Return the bit generator that holds a NumPy generator's state; any other value as it is."""
     has_source = type(generator) is np.random.Generator or type(generator) is np.random.RandomState
     return generator._bit_generator if has_source else generator
 
@@ -74,7 +80,10 @@ def _without_arrays(state: Any) -> Any:
 
 
 def items(value: Any, limit: int) -> tuple[int, list[Any]]:
-    """The length and the first values of a built-in container; none for other objects."""
+    """Return the length of a built-in container, and a list of its first ``limit`` values.
+
+    A dict gives its values, not its keys.  An object that is no such container gives ``(0, [])``.
+    """
     if (kind := type(value)) is list or kind is tuple:
         return len(value), list(value[:limit])
     for base in CONTAINERS:
@@ -85,9 +94,10 @@ def items(value: Any, limit: int) -> tuple[int, list[Any]]:
 
 
 def keyed_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]:
-    """The length and the first items of a built-in container, each with its key or its index.
+    """Return a built-in container's length, and its first ``limit`` items as ``(key, value)``.
 
-    A set gives no items, because their order differs between processes.
+    For a sequence, the key is the index.  A set gives no items, because their order differs between
+    processes.  An object that is no such container gives ``(0, [])``.
     """
     kind = type(value)
     if kind is list or kind is tuple:
@@ -99,7 +109,10 @@ def keyed_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]:
 
 
 def subscript(key: Any, position: int) -> str:
-    """``[key]`` for a container's item with a built-in key.  A very long key is abbreviated."""
+    """Return the text ``[key]``, which names an item of a container.
+
+    A very long string or bytes key is cut short, and the item's ``position`` is added to it.
+    """
     is_long = (type(key) is str or type(key) is bytes) and len(key) > _KEY_LENGTH_MAX
     return f"[{key[:32]!r}... at {position}]" if is_long else f"[{key!r}]"
 
@@ -129,7 +142,7 @@ def classes(kind: type) -> tuple[type, ...]:
 
 
 def class_members(kind: type) -> dict[str, Any]:
-    """What the class itself defines."""
+    """Return the class's own ``__dict__``, which has no inherited members."""
     members: dict[str, Any] = _MEMBERS(kind)
     return members
 
@@ -150,7 +163,7 @@ def class_name(kind: type) -> str:
 
 
 def is_loader(kind: type) -> bool:
-    """Whether it is torch's ``DataLoader``, or a framework's wrapper of one."""
+    """Whether the class is a data loader: its name or a base's name starts with ``DataLoader``."""
     return any(class_name(one).startswith("DataLoader") for one in _MRO(kind))
 
 
@@ -160,7 +173,7 @@ def packages_of(kind: type) -> set[str]:
 
 
 def is_atom(value: object) -> bool:
-    """Whether it is None, or a built-in number or string."""
+    """Whether the value is None, or exactly a bool, an int, a float, a str or bytes."""
     return id(type(value)) in _ATOM_IDS
 
 

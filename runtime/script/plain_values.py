@@ -81,7 +81,7 @@ class NeedsCodeError(Exception):
 
 
 def has_plain_operators(value: object) -> bool:
-    """Whether the value itself is plain.  Its items may not be; see :func:`is_plain_data`."""
+    """Whether the value itself is plain.  Unlike :func:`is_plain_data`, this ignores its items."""
     for base in classes(type(value)):
         if id(base) not in _PLAIN_CLASSES and any(map(_OPERATOR.fullmatch, class_members(base))):
             return False
@@ -89,7 +89,10 @@ def has_plain_operators(value: object) -> bool:
 
 
 def is_plain_data(value: object) -> bool:
-    """Whether the value and everything in it is plain, so that it can be compared."""
+    """Whether the value and everything in it is plain, so that comparing it runs no script code.
+
+    A value with more than ``_ITEMS_MAX`` parts gives False.
+    """
     pending = [value]
     for part in pending:
         if len(pending) > _ITEMS_MAX or not has_plain_operators(part):
@@ -101,7 +104,7 @@ def is_plain_data(value: object) -> bool:
 
 
 def isinstance_of(value: object, kind: type) -> bool:
-    """As ``isinstance``, which would also read the value's ``__class__`` property."""
+    """Like ``isinstance``, but never reads ``value.__class__``, which may be a property."""
     return any(base is kind for base in classes(type(value)))
 
 
@@ -114,7 +117,12 @@ def is_session(value: object) -> bool:
 
 
 def attribute_of(owner: Any, name: str) -> Any:
-    """The value of ``owner.name``, if that is stored in the owner or in its class."""
+    """Return ``owner.name`` if it is stored in the owner or in its class.
+
+    Raises:
+        NeedsCodeError: a property, a method or other code would have to run.
+        AttributeError: the owner has no such attribute.
+    """
     kind = type(owner)
     if is_config(owner):
         return _config_item(owner, name)
@@ -136,7 +144,10 @@ def attribute_of(owner: Any, name: str) -> Any:
 
 
 def _member(kind: type, name: str) -> tuple[type | None, Any]:
-    """The class among ``kind`` and its bases that defines ``name``, and what it defines."""
+    """Return the first class in the MRO of ``kind`` that defines ``name``, and that member.
+
+    The result is ``(None, None)`` if no class defines it.
+    """
     for base in classes(kind):
         if name in class_members(base):
             return base, class_members(base)[name]
@@ -144,7 +155,10 @@ def _member(kind: type, name: str) -> tuple[type | None, Any]:
 
 
 def _is_stored_field(owner: object, definer: type | None, name: str) -> bool:
-    """Whether reading this descriptor runs only code of Python, NumPy, torch or ftrain."""
+    """Whether reading ``owner.name`` runs only code of Python, NumPy, torch or ftrain.
+
+    ``name`` is a descriptor, such as a property or a slot, of the class ``definer``.
+    """
     if definer is None:
         return False
     if definer is Enum or module_of(definer) == _SESSION_MODULE:
@@ -164,7 +178,11 @@ def _class_attribute(kind: type, name: str) -> Any:
 
 
 def _fallback_attribute(owner: Any, name: str) -> Any:
-    """What ``__getattr__`` returns, if it is known to only look the name up."""
+    """Return what the owner's ``__getattr__`` gives for ``name``, if that is a mere lookup.
+
+    This is so for ``torch.nn.Module``'s, and for ``dict.get`` and ``dict.__getitem__``.  Any other
+    raises :class:`NeedsCodeError`.  An owner without ``__getattr__`` raises ``AttributeError``.
+    """
     definer, fallback = _member(type(owner), "__getattr__")
     if definer is None:
         raise AttributeError(name)
@@ -201,7 +219,7 @@ def is_config(value: object) -> bool:
 
 
 def config_keys(config: Any) -> list[Any]:
-    """The keys of a ``DictConfig`` that ``in`` finds: all but those whose value is ``???``."""
+    """Return the keys of a ``DictConfig``, without those whose value is missing (``???``)."""
     return [key for key in config if not sys.modules["omegaconf"].OmegaConf.is_missing(config, key)]
 
 
@@ -215,7 +233,11 @@ def config_data(config: Any) -> dict[Any, Any] | list[Any]:
 
 
 def _config_item(config: Any, key: Any) -> Any:
-    """``config[key]``, unless its interpolations lead to a resolver that may be the script's."""
+    """Return ``config[key]`` of an OmegaConf configuration, with interpolations resolved.
+
+    It raises :class:`NeedsCodeError` if an interpolation fails, or needs a resolver that may be the
+    script's code.
+    """
     omega = sys.modules["omegaconf"].OmegaConf
     if omega.is_interpolation(config, key):
         # OmegaConf can't say which resolvers a value needs.  So try it on a copy in which the

@@ -1,4 +1,4 @@
-"""Reads how far a generator has come, without advancing it."""
+"""Reads how far a Python generator (a function with ``yield``) has come, without advancing it."""
 
 from __future__ import annotations
 
@@ -26,9 +26,12 @@ def is_waiting(generator: Any) -> bool:
 
 
 def position_of(generator: Any) -> list[Any]:
-    """Returns a generator's integer counters, and those iterators of its loops that can count.
+    """Return a list of the values that show how far a suspended generator has come.
 
-    Its other variables may be random, and say nothing about where it is.
+    These are its integer variables that it changes with ``+=``, and the list, tuple, range and
+    ``itertools.count`` iterators that it holds.  Generators, ``enumerate`` and ``islice`` objects
+    inside it are searched too.  Its other variables may be random, and say nothing about where it
+    is.
     """
     position: list[Any] = []
     walk = Walk([generator], _BUDGET, identify=None)

@@ -2,6 +2,8 @@
 
 After ``losses = session.state.setdefault("losses", [])`` a new process gets the restored list.  A
 process that rolls back in place still has the old one, which therefore has to stay in the state.
+
+A *record* here is a namespace, or a dataclass that a snapshot can hold.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ _GENERATORS = (random.Random, torch.Generator, np.random.RandomState, np.random.
 
 
 def put_back(live: Any, contents: Any) -> None:
-    """Replace the contents of a container, record, tensor, array or random number generator.
+    """Overwrite the object ``live`` in place with ``contents``.
 
-    The contents of a record are its attributes by name, and those of a generator are its state.
+    ``live`` is a container, record, tensor, array or random number generator.  For a record,
+    ``contents`` has its attributes by name.  For a generator, ``contents`` is its state.
     """
     if isinstance(live, dict | set):
         live.clear()
@@ -52,7 +55,10 @@ def put_back(live: Any, contents: Any) -> None:
 
 
 def remember(value: Any, undo: ExitStack) -> None:
-    """Make ``undo`` put the present contents back into ``value``, and into all that it holds."""
+    """Copy the contents of ``value`` and of all objects nested in it, so that they can be restored.
+
+    Closing ``undo`` writes the copies back into the same objects.
+    """
     if isinstance(value, torch.Tensor):
         undo.callback(_put_back_if_changed, value, value.detach().clone())
     elif _is_mutable(value):
@@ -62,10 +68,13 @@ def remember(value: Any, undo: ExitStack) -> None:
 
 
 class HeldValue:
-    """A value and all that it holds, by identity, as the training loop begins.
+    """Remembers which objects make up a value, so that a restore can overwrite them in place.
 
-    Values that were stored later are replaced and never overwritten: they may share memory with
-    a batch or a parameter.
+    These objects are called *held*: the script may have references to them, for example from before
+    the training loop.  With ``deep=False``, only ``value`` itself is held, and nothing inside it.
+
+    Objects that are stored in the value later are replaced and never overwritten, because they may
+    share memory with a batch or a parameter.
     """
 
     def __init__(self, value: Any, *, deep: bool = True) -> None:
@@ -74,7 +83,12 @@ class HeldValue:
         self._children = {key: HeldValue(child) for key, child in held.items()}
 
     def refill(self, live: Any, saved: Any) -> Any:
-        """Returns ``live`` with the contents of ``saved`` if it is held; otherwise ``saved``."""
+        """Write the contents of ``saved`` into ``live`` if possible, and return the object to use.
+
+        The result is ``live`` if that is the held object, is mutable, and has the type of ``saved``
+        (for a NumPy array, also its shape).  A held tuple is rebuilt from its refilled items.  In
+        all other cases the result is ``saved``.
+        """
         if live is not self._value or type(live) is not type(saved):
             return saved
         children = self.merged(_children(live), _children(saved))
@@ -91,7 +105,11 @@ class HeldValue:
         return live
 
     def merged(self, live: dict[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
-        """Return ``saved``, with each held child of ``live`` refilled in place of its copy."""
+        """Return a dict like ``saved`` that reuses the held objects among the values of ``live``.
+
+        Both dicts have the children of this value by key.  Each reused object is overwritten in
+        place with the contents of its saved counterpart, by :meth:`refill`.
+        """
         return {
             key: self._children[key].refill(live[key], value)
             if key in live and key in self._children
@@ -114,7 +132,10 @@ def _is_mutable(value: Any) -> bool:
 
 
 def _children(value: Any) -> dict[Any, Any]:
-    """Returns what a container or a record holds, by the keys that a saved copy has too."""
+    """Return a dict of the values in ``value``, by key, index or attribute name.
+
+    It is empty unless ``value`` is a dict, list, tuple, deque or record.
+    """
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list | tuple | deque):

@@ -36,9 +36,9 @@ _CLOCKS = ("time.time", "time.time_ns", "time.monotonic", "time.perf_counter", "
 
 
 def find_obstacles(source: bytes) -> list[tuple[int, str]]:
-    """``(line, message)`` for each place in ``source`` that can make a resumption inexact.
+    """Return sorted ``(line, message)`` pairs for the code that may prevent a bit-exact resume.
 
-    Raises SyntaxError for what is not Python.
+    ``source`` is the text of a script.  If it is not valid Python, this raises SyntaxError.
     """
     found = {(node_line, message) for node_line, message in _walk(parse(source))}
     return sorted(found)
@@ -100,7 +100,10 @@ def _is_true(node: ast.AST | None) -> bool:
 
 
 def _dotted(node: ast.AST) -> str:
-    """``a.b.c`` for a chain of names, else ""."""
+    """Return the text of a name or an attribute chain, such as "a.b.c"; "" for other nodes.
+
+    If the chain starts with another expression, as in ``f().b.c``, the result is "b.c".
+    """
     if isinstance(node, ast.Name):
         return node.id
     if isinstance(node, ast.Attribute):

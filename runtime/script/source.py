@@ -53,15 +53,15 @@ def _parse_or_empty(text: str) -> ast.Module:
 
 
 def lines_of(path: str, module: Mapping[str, Any] | None = None) -> list[str]:
-    """The lines of a file; none if it can't be read.
+    """Return the lines of a file, or an empty list if it can't be read.
 
-    With the globals of its ``module``, it also finds a file that is inside a zip archive.
+    If ``module`` has the globals of the file's module, a file inside a zip archive is found too.
     """
     return linecache.getlines(path, None if module is None else dict(module))
 
 
 def text_of(path: str, module: Mapping[str, Any] | None = None) -> str:
-    """The text of a file; empty if it can't be read.  See :func:`lines_of`."""
+    """Return a file's text, or "" if it can't be read.  ``module`` is as in :func:`lines_of`."""
     return "".join(lines_of(path, module))
 
 
@@ -76,7 +76,11 @@ def tree_of_frame(frame: FrameType) -> ast.Module:
 
 
 def file_of(path: str) -> File:
-    """The file's tree with its index; empty if there is no source.  See :func:`forget_files`."""
+    """Return the parsed and indexed :class:`File` for ``path``; an empty one if it has no source.
+
+    The result is cached until :func:`forget_files` is called, or ``linecache`` reads the file
+    again.
+    """
     lines = lines_of(path)
     # linecache returns the same list until it reads the file again.
     if path not in _files or _files[path][0] is not lines:
@@ -85,13 +89,17 @@ def file_of(path: str) -> File:
 
 
 def definitions_of(function: FunctionType) -> tuple[ast.AST, ...]:
-    """The function's syntax: several nodes if lambdas share a line, and none without a source."""
+    """Return the ``def`` or ``lambda`` nodes that may be the source of ``function``.
+
+    There is usually one.  There are several if lambdas share a line, and none for an ``async def``
+    or without a source.
+    """
     code = function.__code__
     return tuple(file_of(code.co_filename).definitions[code.co_firstlineno, code.co_name])
 
 
 def forget_files() -> None:
-    """Free what :func:`file_of` has kept."""
+    """Clear the cache of :func:`file_of`, to free the memory of its syntax trees."""
     _indexed.cache_clear()
     _files.clear()
 
@@ -152,7 +160,7 @@ class File:
             self.bindings[name].append(node)
 
     def around(self, node: ast.AST) -> Iterator[ast.AST]:
-        """The nodes that contain this one, innermost first, without the module."""
+        """Yield the nodes that contain ``node``, innermost first, without the module's node."""
         parent = self.parents.get(node, self.tree)
         while parent is not self.tree:
             yield parent
@@ -166,7 +174,11 @@ class File:
         return self._scopes[node]
 
     def home_of(self, name: str, scope: ast.AST) -> ast.AST:
-        """The function or module that owns the variable which ``name`` means in ``scope``."""
+        """Return the node of the scope that defines the variable ``name``, as seen from ``scope``.
+
+        This is ``scope`` itself if it binds the name, and otherwise an enclosing scope or the
+        module.
+        """
         if (name, scope) not in self._homes:
             self._homes[name, scope] = self._find_home(name, scope)
         return self._homes[name, scope]

@@ -1,4 +1,10 @@
-"""Which variables and attributes a step reads before it has set them."""
+"""Finds the variables and attributes that a training step reads before it has set them.
+
+Such a value is carried over from an earlier step, so a restart may lose it.  The analysis reads the
+source only, and is used for warnings.  The *accesses* of some code are the names that it reads and
+writes (:class:`Accesses`).  A *family* is a group of classes with a common base class in the parsed
+source (see ``program.py``).
+"""
 
 from __future__ import annotations
 
@@ -25,30 +31,34 @@ _FILLS_FIRST_ARGUMENT = {"all_gather_into_tensor", "reduce_scatter_tensor", "all
 
 @dataclass
 class Accesses:
-    """The reads and writes of a piece of code, and of the known functions that it calls."""
+    """The names that a piece of code reads and writes, including the parsed functions it calls."""
 
-    # Read before it is set: on some path, and before any statement that may set it.
+    # `may_read` has the names that are read before they are set on at least one path.
+    # `reads_first` has those that are read before any statement that may set them.
     may_read: set[Name] = field(default_factory=set)
     reads_first: set[Name] = field(default_factory=set)
 
-    # Replaced as a whole, from other values: on every path, and on some.
+    # These names are assigned as a whole: on every path, and on at least one path.
     always_set: set[Name] = field(default_factory=set)
     may_set: set[Name] = field(default_factory=set)
 
-    # Set or changed in place.  `written` holds whatever the settings are, and `periodic` is the
-    # part of it that happens only in some steps.  `updated` follows a read of the earlier value.
-    # `touched` holds with some settings.
+    # These names are assigned or changed in place.  `touched` has all of them.  `written` leaves
+    # out the writes that an option may turn off, and `periodic` is the part of `written` that
+    # happens only in some steps.  `updated` has the names whose earlier value was read first.
     written: set[Name] = field(default_factory=set)
     periodic: set[Name] = field(default_factory=set)
     updated: set[Name] = field(default_factory=set)
     touched: set[Name] = field(default_factory=set)
 
-    # Advanced by next(): on some path, and on every path.
+    # These iterators are passed to next(): on at least one path, and on every path.
     advanced: set[Name] = field(default_factory=set)
     always_advanced: set[Name] = field(default_factory=set)
 
     def then(self, later: Accesses, *, always: bool = True) -> None:
-        """Append code that follows; ``always``: on every path."""
+        """Merge in the accesses of ``later``, which is code that runs after this code.
+
+        Pass ``always=False`` if the later code runs on some paths only.
+        """
         self.updated |= later.updated - self.always_set
         # A second call of one function may seem to read what it has set first.
         sets_first = later.may_read - later.reads_first
@@ -65,14 +75,18 @@ class Accesses:
             self.always_advanced |= later.always_advanced
 
     def write(self, names: list[Name]) -> None:
-        """Append a statement that sets or changes ``names``."""
+        """Record that the next statement assigns ``names`` or changes them in place."""
         self.written.update(names)
         self.touched.update(names)
         self.updated.update(self.may_read.intersection(names))
 
 
 def unordered(parts: Collection[Accesses]) -> Accesses:
-    """Combine functions that run in an unknown order: what one only reads, another has set."""
+    """Return the combined accesses of functions that run in an unknown order.
+
+    If one function sets a name without reading it first, that function is assumed to run before the
+    others.  Their reads of the name then don't count as reads of an earlier value.
+    """
     whole = Accesses()
     for part in parts:
         whole.then(Accesses(always_set=part.always_set - part.may_read))
@@ -83,7 +97,11 @@ def unordered(parts: Collection[Accesses]) -> Accesses:
 
 
 class Liveness:
-    """Computes :class:`Accesses`.  ``models``: the names that hold a ``torch.nn.Module``."""
+    """Computes the :class:`Accesses` of loops, statements and functions in ``program``.
+
+    ``models`` has the names that hold a ``torch.nn.Module``.  A call of one of these names counts
+    as a call of the ``forward`` methods.
+    """
 
     def __init__(self, program: Program, models: Collection[str]) -> None:
         self._program = program
@@ -95,7 +113,7 @@ class Liveness:
         self._in_forward = False
 
     def of_loop(self, loop: ast.For | ast.While, scope: Scope) -> Accesses:
-        """The accesses of one iteration."""
+        """Return the accesses of one iteration of ``loop``, which is a statement of ``scope``."""
         seen = Accesses()
         if isinstance(loop, ast.For):
             self._set(loop.target, scope, seen)
@@ -105,13 +123,20 @@ class Liveness:
         return seen
 
     def of_methods(self, names: Iterable[str], family: str | None = None) -> Accesses:
-        """The accesses of the methods with these names, in all classes or in one family."""
+        """Return the combined accesses of all methods with these names, run in any order.
+
+        If ``family`` is given, only the methods of that family's classes count.
+        """
         methods = [scope for name in names for scope in self._program.functions.get(name, ())]
         methods = [scope for scope in methods if scope.is_method and family in (None, scope.family)]
         return unordered([self.of_function(method) for method in methods])
 
     def of_forward(self) -> Accesses:
-        """The accesses of a model's call.  What it writes in some steps only is usually a cache."""
+        """Return the accesses of calling a model, combined from all ``forward`` methods.
+
+        ``written`` and ``periodic`` are emptied, because what ``forward`` writes in some steps only
+        is usually a cache.  A model that is called inside a ``forward`` gives empty accesses.
+        """
         if self._in_forward:
             return Accesses()
         self._in_forward = True
@@ -126,7 +151,7 @@ class Liveness:
         return self._block(body, scope, Accesses())
 
     def of_function(self, scope: Scope) -> Accesses:
-        """The accesses of one call."""
+        """Return the accesses of one call of the function ``scope``.  The result is cached."""
         if scope not in self.functions:
             # A recursive call finds this empty entry.
             self.functions[scope] = Accesses()
@@ -172,7 +197,11 @@ class Liveness:
         return seen
 
     def _branch(self, node: ast.If, rest: list[ast.AST], scope: Scope, seen: Accesses) -> None:
-        """Add an ``if``.  ``rest`` has the statements after it, if only its ``else`` gets there."""
+        """Add the accesses of an ``if`` statement's condition and both branches to ``seen``.
+
+        If the first branch ends in ``return``, ``continue`` or ``break``, then ``rest`` has the
+        statements after the ``if``, and they count as a part of the ``else`` branch.
+        """
         self._read(node.test, scope, seen)
         taken = self._block(node.body, scope, Accesses())
         other = self._block([*node.orelse, *rest], scope, Accesses())
@@ -275,7 +304,12 @@ class Liveness:
 
 
 def reads_own_writes(kind: type, attribute: str) -> bool | None:
-    """Whether a method that changes the attribute has read it first; None if none changes it."""
+    """Whether the class ``kind`` computes with an earlier value of ``attribute`` as it changes it.
+
+    The result is True if a function that changes the attribute may read it before setting it, and
+    False if none does, as for a scratch buffer.  It is None if no function changes the attribute.
+    The source of the class's and its bases' modules is searched, apart from constructors.
+    """
     program = Program(modules_of_class(kind).values())
     name = program.attribute(program.family(kind.__name__), attribute)
     functions = (
@@ -292,7 +326,10 @@ def _compares_with_none(node: ast.Compare) -> bool:
 
 
 def _is_setting(test: ast.expr) -> bool:
-    """Whether a condition looks like an option, which may be false for the whole run."""
+    """Whether an ``if`` condition looks like a test of an option, which is fixed for the run.
+
+    The code under such a condition may never run.  A test of the step or the epoch is no option.
+    """
     if isinstance(test, ast.BoolOp):
         return (any if isinstance(test.op, ast.And) else all)(map(_is_setting, test.values))
     if isinstance(test, ast.UnaryOp):

@@ -1,7 +1,8 @@
-"""Decides which of the values that a Session's loop reads belong to the experiment.
+"""Decides which of the values that a Session's loop reads define the experiment.
 
-A new value of those tells a launch from the saved run.  So nothing here goes by what a name
-suggests: a call is harmless only if it resolves to a known logger, or is known only to compute.
+If such a value differs from the saved run's, the launch is a different experiment.  Because this
+decides which run continues, calls are not judged by what their names suggest: a call is harmless
+only if it resolves to a known logger, or is known only to compute a result.
 """
 
 from __future__ import annotations
@@ -22,7 +23,12 @@ from ftrain.runtime.script.syntax import last_name
 
 
 class LoopInputs:
-    """Follows the values of the script in ``look``, which is in the ``running`` loops."""
+    """Tells from the source where the script's values come from, and whether they reach training.
+
+    Args:
+        look: the script's current variables, objects and modules.
+        running: the training loops of the functions that are on the stack.
+    """
 
     def __init__(self, look: Look, running: Iterable[RunningLoops]) -> None:
         self._look = look
@@ -30,11 +36,19 @@ class LoopInputs:
         self._running = {loops.scope: loops for loops in running}
 
     def differs_by_itself(self, name: str) -> bool:
-        """Whether a variable or attribute comes from the clock, the process or the restore."""
+        """Whether a variable or attribute of this name may differ between launches of one script.
+
+        This is so if it is computed from the clock, from a fact about the process such as its
+        attempt number, or from restored state such as the step.
+        """
         return name in self._varying
 
     def reaches_training(self, module: str, read: Read) -> bool:
-        """Whether a value that this module's code reads may change the trained weights."""
+        """Whether the value ``read``, which the code of ``module`` reads, may change the weights.
+
+        The answer is always True if the value is passed to a call that is made for its effect, or
+        if the module is not among those that were analysed.
+        """
         if read.is_passed or module not in self._look.modules:
             return True
         return self._relevant.issuperset((read.variable, *read.attributes))
@@ -66,7 +80,10 @@ class LoopInputs:
 
 
 class _JudgeByCallee(Judge):
-    """Judges a call by what its callee resolves to.  An unknown one counts as training."""
+    """Tells whether a call affects training, from the function that its name resolves to.
+
+    A call of an unknown function is assumed to affect training.
+    """
 
     def __init__(
         self,

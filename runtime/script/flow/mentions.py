@@ -1,7 +1,9 @@
-"""The names in all code that some names and objects may lead to, by bytecode and live values.
+"""Collects the names that are mentioned by all code that may run from given starting points.
 
-Nothing is known of types: a name leads to whatever the objects found so far hold under it.  So the
-result errs towards too much, also across modules, decorators and stored functions.
+Code *mentions* a name if its bytecode uses a global or an attribute of that name.  The search goes
+through live objects and knows no types: a mentioned name leads to whatever any object found so far
+holds under that name.  So it errs towards finding too much, and it also crosses modules, decorators
+and stored functions.
 """
 
 from __future__ import annotations
@@ -21,17 +23,22 @@ from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, is_atom, items
 from ftrain.runtime.script.walk import Walk
 
-# A wider container holds data.
+# A container with more items than this width is taken to hold data.
 _BUDGET = Budget(width=256, visits=200_000)
 _NEVER_IN_A_STEP = {"__init__", "__post_init__", "__new__", "__init_subclass__", "__repr__"}
 _NEVER_IN_A_STEP |= {"__str__", "__getstate__", "__setstate__", "__reduce__", "__del__"}
-_NEVER_IN_A_STEP |= {"__eq__", "__hash__"}  # a dataclass's mention all of its fields
+# In a dataclass, these two methods mention all of the fields.
+_NEVER_IN_A_STEP |= {"__eq__", "__hash__"}
 _BY_STRING = {"getattr", "hasattr", "attrgetter", "methodcaller", "vars", "__dict__"}
 _CALLED_BY_TORCH = {"forward", "backward"}
 
 
 class Mentions:
-    """Follows the script's code, and that of these top-level ``packages``."""
+    """Searches for reachable functions, and collects the names that they mention.
+
+    Only the script's own functions and those of the top-level ``packages`` are read.  Call
+    :meth:`offer` and :meth:`follow`, and then read ``names``, ``functions`` and ``complete``.
+    """
 
     def __init__(self, packages: Collection[str]) -> None:
         self._packages = packages
@@ -46,7 +53,7 @@ class Mentions:
         self._unmentioned: dict[str, list[Any]] = defaultdict(list)
 
     def offer(self, values: Iterable[tuple[str, Any]]) -> None:
-        """Add values that count once their names are mentioned."""
+        """Register pairs of a name and a value.  A value is searched once its name is mentioned."""
         for name, value in values:
             if name in self.names:
                 self._add([value])
@@ -54,7 +61,11 @@ class Mentions:
                 self._unmentioned[name].append(value)
 
     def follow(self, names: Iterable[str], values: Iterable[Any] = ()) -> None:
-        """Add all that these names and values lead to."""
+        """Search from these names and values, and add the findings to ``names`` and ``functions``.
+
+        If the search reaches its limit of visited objects, ``complete`` becomes False, and later
+        calls search no further.
+        """
         self._mention(names)
         self._add(values)
         if self.complete:
@@ -119,7 +130,10 @@ class Mentions:
 
 
 def names_in(code: CodeType) -> Iterator[str]:
-    """The globals and attributes that code mentions, and strings that may be for ``getattr``."""
+    """Yield the names of the globals and attributes that ``code`` and its nested functions use.
+
+    If the code uses ``getattr`` or the like, its string constants that are identifiers count too.
+    """
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -130,7 +144,11 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 
 def _imported(names: Iterable[str], package: str) -> Iterator[Any]:
-    """The modules that a function with these names may import, also by a relative name."""
+    """Yield the loaded modules that a function in ``package`` may import, given its ``names``.
+
+    Each name is tried as an absolute and as a relative module name.  A module that is not loaded
+    yields None.
+    """
     parts = package.split(".")
     prefixes = ["".join(f"{one}." for one in parts[:count]) for count in range(len(parts) + 1)]
     yield sys.modules.get(package)

@@ -1,6 +1,9 @@
-"""The syntax trees of a script's modules, with names resolved to variables and attributes.
+"""Parses a script's modules, and resolves the names in them to variables and attributes.
 
-Nothing is known of types.  ``self.x`` is the attribute of that class and its relatives, and
+A *known* class, function or module is one whose source was parsed.  A *family* is a known class
+together with all known classes that derive from it, and is named after that base class.
+
+No types are inferred.  ``self.x`` is the attribute ``x`` of the enclosing class's family, and
 ``other.x`` stands for every attribute called ``x``.  Calls are resolved by name in the same way.
 """
 
@@ -22,7 +25,7 @@ from ftrain.runtime.script.source import tree_of_module
 from ftrain.runtime.script.syntax import last_name
 
 Name = tuple[str, str]
-"""A scope and a variable in it, or "." plus a family of classes, and an attribute."""
+"""A variable as ``(scope key, name)``, or an attribute as ``("." + family, name)``."""
 
 MUTATORS = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "remove", "discard"}
@@ -33,7 +36,7 @@ _LITERALS = (ast.Dict, ast.List, ast.Set, ast.DictComp, ast.ListComp, ast.SetCom
 
 @dataclass(eq=False)
 class Scope:
-    """A module or a function."""
+    """The parsed code of one module or one function, with the variables that belong to it."""
 
     # The key is the name of the module, followed by ":" and the qualified name for a function.
     key: str
@@ -53,7 +56,10 @@ class Scope:
 
 
 class Program:
-    """Parses the modules with these globals.  One whose source can't be read is left out."""
+    """An index of the scopes, functions and assignments in the source of some modules.
+
+    ``modules`` has each module's globals.  A module whose source can't be read counts as empty.
+    """
 
     def __init__(self, modules: Iterable[Mapping[str, Any]]) -> None:
         self.scopes: list[Scope] = []
@@ -75,7 +81,10 @@ class Program:
         self._find_bindings(definitions)
 
     def family(self, name: str) -> str:
-        """The most basic known class that the class ``name`` derives from; "" if it is unknown."""
+        """Return the family of the class ``name``: the name of its topmost known base class.
+
+        A class without a known base gives its own name, and an unknown class gives "".
+        """
         if name not in self._bases:
             return ""
         # Classes of one name may seem to derive from each other, so the search is limited.
@@ -84,11 +93,19 @@ class Program:
         return name
 
     def attribute(self, family: str, name: str) -> Name:
-        """An attribute of an instance of ``family``."""
+        """Return the :data:`Name` of the attribute ``name`` on an instance of ``family``.
+
+        If the family's own code never sets the attribute, the result is ``(".", name)``, which
+        belongs to no family.
+        """
         return f".{family}" if family in self._families.get(name, ()) else ".", name
 
     def names(self, node: ast.AST, scope: Scope) -> list[Name]:
-        """What a variable or an attribute expression may stand for; nothing for other nodes."""
+        """Return each :data:`Name` that a variable or attribute expression in ``scope`` may mean.
+
+        ``other.x`` gives one for each family that sets ``x``, and one without a family.  Other
+        kinds of node give an empty list.
+        """
         if isinstance(node, ast.Name):
             while node.id not in scope.variables and scope.parent is not None:
                 scope = scope.parent
@@ -102,7 +119,11 @@ class Program:
         return [(f".{family}", node.attr) for family in ("", *self._families.get(node.attr, ()))]
 
     def callees(self, function: ast.expr, scope: Scope, *, getters: bool = False) -> list[Scope]:
-        """The known functions that a call of ``function`` may run, or else its ``getters``."""
+        """Return the known functions that may run when ``scope`` calls the expression ``function``.
+
+        With ``getters``, ``obj.name`` is matched with properties instead of ordinary methods.  The
+        list is empty if no known function matches, as for a library's function.
+        """
         candidates = self.functions.get(last_name(function), [])
         of_module = isinstance(function, ast.Attribute) and self._module(function.value, scope)
         if isinstance(function, ast.Name) or of_module:
@@ -136,16 +157,25 @@ class Program:
         ]
 
     def made(self, node: ast.expr, scope: Scope) -> set[str]:
-        """The families of the known classes whose instances are assigned to ``node``."""
+        """Return the families of the objects that the variable or attribute ``node`` may hold.
+
+        Only assignments of a constructor call count, as in ``node = KnownClass(...)``.
+        """
         calls = [value for value in self.values(node, scope) if isinstance(value, ast.Call)]
         return {self.family(last_name(call.func)) for call in calls} - {""}
 
     def values(self, node: ast.AST, scope: Scope) -> list[ast.expr | None]:
-        """All that is assigned to a variable or an attribute."""
+        """Return every expression that is assigned to the variable or attribute ``node``.
+
+        None in the list stands for an unknown value, such as that of a parameter.
+        """
         return [value for name in self.names(node, scope) for value in self.bindings.get(name, ())]
 
     def mentioned_in(self, family: str, methods: Iterable[str]) -> set[str]:
-        """The names and strings in these methods of a family, and in its methods that they name."""
+        """Return the variable names, attribute names and strings in the ``methods`` of ``family``.
+
+        If one of them names another method of the family, that method is searched too.
+        """
         mentioned: set[str] = set()
         pending = list(methods)
         for method in pending:
@@ -158,7 +188,7 @@ class Program:
         return mentioned
 
     def _module(self, node: ast.AST, scope: Scope) -> str:
-        """The known module that a variable stands for, or ""."""
+        """Return the name of the known module that the variable ``node`` refers to; else ""."""
         home, name = self.names(node, scope)[0] if isinstance(node, ast.Name) else ("", "")
         return "" if name else home
 
@@ -228,14 +258,21 @@ class Program:
 
 
 def modules_of_class(kind: type) -> dict[str, Mapping[str, Any]]:
-    """The globals of the modules that define the class and its bases, apart from Python's own."""
+    """Return the globals of each module that defines the class or a base, by the module's name.
+
+    Modules of the standard library are left out.
+    """
     loaded = (name for name in map(module_of, classes(kind)) if name in sys.modules)
     names = (name for name in loaded if name.partition(".")[0] not in sys.stdlib_module_names)
     return {name: globals_of(sys.modules[name]) for name in names}
 
 
 def _imports(scopes: Iterable[Scope], modules: Collection[str]) -> Iterator[tuple[Name, Name]]:
-    """Each global that is imported from one of ``modules``, and its name there; "": the module."""
+    """Yield a pair for each name that ``scopes`` import from one of ``modules``.
+
+    The pair is ``(importing module, name there)`` and ``(source module, original name)``.  The
+    original name is "" if the module itself is imported.
+    """
 
     def known(name: str, relative: bool) -> str:
         matches = (
@@ -266,7 +303,10 @@ def _classes(body: Iterable[ast.AST]) -> Iterator[ast.ClassDef]:
 
 
 def _bound(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr | None]]:
-    """The targets that ``node`` gives a new value, with that value."""
+    """Yield each target that ``node`` assigns, with the assigned expression or None if unknown.
+
+    This covers assignments, ``for``, ``with ... as`` and ``register_buffer`` calls.
+    """
     if isinstance(node, ast.Assign):
         for target in node.targets:
             yield from paired(target, node.value)
@@ -283,7 +323,10 @@ def _bound(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr | None]]:
 
 
 def paired(target: ast.expr, value: ast.expr | None) -> Iterator[tuple[ast.expr, ast.expr | None]]:
-    """The single targets of an assignment, each with the part of ``value`` that it may get."""
+    """Split an assignment such as ``a, b = x, y`` into pairs of one target and its value.
+
+    If ``value`` can't be split, as in ``a, b = f()``, each target is paired with all of it.
+    """
     if isinstance(target, ast.Starred):
         yield from paired(target.value, value)
     elif not isinstance(target, ast.Tuple | ast.List):
@@ -297,7 +340,7 @@ def paired(target: ast.expr, value: ast.expr | None) -> Iterator[tuple[ast.expr,
 
 
 def named_attribute(call: ast.Call) -> ast.Attribute | None:
-    """``a.b`` for ``getattr(a, "b", …)``."""
+    """Return the node ``a.b`` for the call ``getattr(a, "b", …)``, and None for any other call."""
     name = getattr(call.args[1], "value", None) if len(call.args) > 1 else None
     is_getter = last_name(call.func) == "getattr" and isinstance(name, str)
     return ast.Attribute(call.args[0], str(name)) if is_getter else None
@@ -309,7 +352,11 @@ def is_self(node: ast.AST) -> bool:
 
 
 def container(node: ast.AST) -> ast.AST:
-    """What a write into ``node`` changes: ``a.b`` for ``a.b[0].data`` and for ``a.b.mul_(2)``."""
+    """Return the expression for the object that a write into ``node`` changes.
+
+    Indexing, ``.data`` and method calls are stripped: ``a.b[0].data`` and ``a.b.mul_(2)`` both give
+    ``a.b``.
+    """
     while True:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             node = node.func.value
@@ -322,7 +369,7 @@ def container(node: ast.AST) -> ast.AST:
 
 
 def mutates(method: str) -> bool:
-    """Whether a container's or a tensor's method of this name changes it."""
+    """Whether a method of this name changes its object in place, as ``append`` and ``mul_`` do."""
     return method in MUTATORS or (method.endswith("_") and not method.endswith("__"))
 
 

@@ -1,4 +1,7 @@
-"""Finds the values that the script's set-up computes from the restored step or state."""
+"""Finds the variables that the script computes from the restored step or state before its loop.
+
+An example is ``start = session.step``.  Such a value is expected to differ after a restart.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,12 @@ _COUNTERS = {"global_step", "current_epoch", "last_epoch"}
 
 
 class Restored:
-    """The ``names`` that are assigned from restored values, before the training ``loops``."""
+    """Collects in ``names`` the variables and attributes that are assigned from restored values.
+
+    It reads the assignments in the functions on the stack, in functions that are named like set-up
+    code, and under ``if x is None`` elsewhere.  Assignments inside or after the training ``loops``
+    don't count.
+    """
 
     def __init__(
         self, program: Program, look: Look, loops: Sequence[tuple[AnyLoop, Scope]]
@@ -44,7 +52,7 @@ class Restored:
                     self.names.update(self._program.names(target, scope))
 
     def is_read_in(self, expression: ast.AST, scope: Scope) -> bool:
-        """Whether the expression reads a restored value, or one that is computed from those."""
+        """Whether ``expression`` reads a restored value, or a name that was computed from one."""
         for node in ast.walk(expression):
             if self.names.intersection(self._program.names(node, scope)):
                 return True
@@ -57,7 +65,10 @@ class Restored:
 
 
 def _when_unset(scope: Scope) -> Iterator[ast.AST]:
-    """The statements that run if something ``is None``, as in a new process."""
+    """Yield the statements in ``scope`` that are directly under a test like ``if x is None``.
+
+    Such statements typically initialize a value once in each new process.
+    """
     for node in scope.nodes:
         if not isinstance(node, ast.If):
             continue
