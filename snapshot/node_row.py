@@ -14,20 +14,21 @@ _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
 
 
 class ImageRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One rank's image that is protected."""
+    """The rank, size and digest of one rank's snapshot (its *image*), which parity protects."""
 
     rank: Natural
     nbytes: Natural
-    digest: _Digest  # of its header, and through it of everything in it
+    # This is the digest of the snapshot's header, which in turn covers all of its contents.
+    digest: _Digest
 
 
 class NodeRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """All images of one node, in rising order of ranks."""
+    """A node's number, and an :class:`ImageRow` for each of its ranks in ascending order."""
 
     node: Natural
     images: tuple[ImageRow, ...]
 
     @property
     def nbytes(self) -> int:
-        """The total size of the images."""
+        """The total size in bytes of the snapshots of this node's ranks."""
         return sum(image.nbytes for image in self.images)

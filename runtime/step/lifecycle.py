@@ -9,6 +9,12 @@ and builds its loops on them.  The lifecycle leaves the other jobs of a step to 
 - ``BadStateGuard`` rolls back or raises if the state is bad, and ``Rollback`` does so in place.
 - ``Announcer`` passes events to the observers, phases to the watchdog and warnings to the user.
 - ``LoopSettings`` describes the loop, and ``BookkeepingTimer`` measures ftrain's own work.
+
+Boundary N is the point after N completed steps.  A step is *open* from ``begin_step`` until
+``end_step``.  An *update* is an optimizer step that changes the weights.  A step is *left out* if
+it trains on nothing: either its batch is skipped, or this replica group is *idle* in it because it
+is slower than the others.  The *fleet* is the set of all replica groups, and the *strategy*
+synchronises this group with them.
 """
 
 from __future__ import annotations
@@ -68,12 +74,18 @@ _Described = tuple[tuple[StateTensor, ...], SmallState]
 
 
 def no_batch() -> NoReturn:
-    """Raise StopIteration.  As the ``draw`` of ``begin_step``, it ends a loop without a step."""
+    """Raise StopIteration, as a data loader does that has no batch left.
+
+    Passed to ``begin_step`` as ``draw``, it makes that method return False without a step.
+    """
     raise StopIteration
 
 
 def _of_part(path: str) -> Any:
-    """Return a property that forwards to ``part.member``.  Reading it costs no Python call."""
+    """Return a property that reads and writes an attribute of one of the lifecycle's parts.
+
+    ``path`` names both, as in ``"_status.stage"``.  Reading the property costs no Python call.
+    """
     part, name = path.split(".")
 
     def assign(lifecycle: object, value: Any) -> None:
@@ -168,7 +180,10 @@ class StepLifecycle:
     # ---- generations
 
     def _open(self, environment: RankEnvironment, *, first: bool) -> None:
-        """Create a generation with its observers and strategy, and restore what it plans."""
+        """Create a generation with its observers and strategy, and restore the planned state.
+
+        ``first`` is True for the Session's first generation, which may have nothing to restore.
+        """
         self._status.reset()
         self._hooks.reset()
         self._recorder.reset()
@@ -200,7 +215,10 @@ class StepLifecycle:
         self.restoring = False
 
     def _plan_skips(self) -> None:
-        """Prepare to skip the batches that the restore plan names."""
+        """Prepare to skip the batches that the restore plan names.
+
+        Raises SessionError if a job with replica groups has such batches, or is configured to skip.
+        """
         plan = self.generation.plan
         batch = self._batch_settings
         accumulate = 1 if batch.policy is BatchPolicy.CONSTANT else batch.accumulate
@@ -215,7 +233,12 @@ class StepLifecycle:
             )
 
     def _restore(self, first: bool) -> None:
-        """Restore the state and join the fleet.  Only the ``first`` generation may start anew."""
+        """Restore the run's state, join the fleet if there is one, and report the starting step.
+
+        Only the ``first`` generation may begin a new run; a later one raises RestoreError if there
+        is nothing to restore.  The process exits with code 0 if the other replica groups have
+        already finished the run.
+        """
         for call in self._announcer.on.before_restore:
             call()
         with self.rollback.replacement.restoring(), labelled("restore"):
@@ -245,7 +268,7 @@ class StepLifecycle:
         self.generation.report_start(self.run.step, saved=False)
 
     def _get_ready(self) -> None:
-        """Tell the observers and the watchdog that the restore is over."""
+        """Tell the observers and the watchdog that the restore is over, and start the heartbeat."""
         for call in self._announcer.on.ready:
             call()
         self.set_phase(Phase.UNTRACKED)
@@ -270,9 +293,10 @@ class StepLifecycle:
         self.generation.close()
 
     def discard_steps(self) -> None:
-        """Let no further step of this generation reach a snapshot, a record or an observer.
+        """Keep all further steps of this generation out of snapshots, records and observers.
 
-        It is for a rank whose collectives give wrong values from now on.  Any thread may call it.
+        The steps still run.  This is for a rank whose collectives return wrong values from now on.
+        Any thread may call it.
         """
         self._status.discarding = True
         self._announcer.mute()
@@ -281,10 +305,12 @@ class StepLifecycle:
             call()
 
     def open_generation(self, environment: RankEnvironment) -> None:
-        """Restore what ``environment`` plans, over the live state; every rank has to call it.
+        """Open the next generation in this process, and restore its plan over the live state.
 
-        The rank, the world size and the group objects stay the same.  A loop over ``steps()``
-        continues at the restored step; one over ``epochs()`` has to be entered again.
+        Every rank has to call it, after :meth:`close_generation`.  ``environment`` holds the plan.
+        The rank, the world size and the process group objects stay the same.  A loop over
+        ``steps()`` continues at the restored step; one over ``epochs()`` has to be entered again.
+
         Raises RestoreError, and leaves the live state unusable, if nothing can be restored.
         """
         if self._status.generation_open or self.closed:
@@ -304,7 +330,11 @@ class StepLifecycle:
     # ---- steps
 
     def start(self) -> None:
-        """Set the restored RNG state, or snapshot the initial state of a new run."""
+        """Prepare for the generation's first step, and tell the observers that the loop starts.
+
+        A new run snapshots its initial state, and a restored run gets its saved RNG state back.
+        The stage goes from NEW to BETWEEN_STEPS; in any other stage this does nothing.
+        """
         run = self.run
         if self._status.stage is not NEW:
             return
@@ -330,15 +360,21 @@ class StepLifecycle:
             self.warn(notice)
 
     def start_counting_at(self, step: int) -> None:
-        """Start a new run's counts at ``step``, which a framework's own checkpoint has reached."""
+        """Make a new run count its steps and updates from ``step``, and treat that step as saved.
+
+        A framework's integration calls it, because the framework may have loaded a checkpoint of
+        its own.
+        """
         self.run.step = self.run.step_offset + step
         self.run.updates = step
         self.generation.report_start(self.run.step, saved=True)
 
     def begin_step(self, draw: Callable[[], Any]) -> bool:
-        """Begin the next step whose body runs, with the batch that ``draw`` returns.
+        """Begin the next step that the loop's body has to run, and return True.
 
-        Returns False if all steps are done, ``draw`` raised StopIteration, or the run has stopped.
+        ``draw`` fetches the step's batch, which is stored in :attr:`batch`.  Steps that are left
+        out are normally begun and ended in here, without the body.  Returns False if all steps are
+        done, ``draw`` raised StopIteration, or the run has stopped.
         """
         status = self._status
         # A step that is left out ends here without its body, unless the loop enters such steps or
@@ -362,11 +398,15 @@ class StepLifecycle:
 
     @property
     def idle_update(self) -> bool:
-        """Whether the other replica groups have made an update without this one in this step."""
+        """Whether this replica group was idle in the step just ended, and the others updated."""
         return self._status.idle and self.run.step % self._batch_settings.accumulate == 0
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
-        """Begin one step, which may be one that is left out.  Returns False if there is none."""
+        """Fetch a batch with ``draw``, open a step, tell the observers, and return True.
+
+        The step may be one that is left out.  Returns False, with no step opened, if the run has
+        finished or stopped, or if ``draw`` raised StopIteration.
+        """
         if self._status.stage is NEW:
             self.start()
         # An optional feature has turned itself off after an error, so its observer has to go.
@@ -412,7 +452,7 @@ class StepLifecycle:
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
-        """Decide whether the step is left out, and return its batch."""
+        """Record in the status whether the next step is left out, and fetch its batch."""
         status = self._status
         began_ns = time.monotonic_ns()
         try:
@@ -430,7 +470,15 @@ class StepLifecycle:
 
     @recorded
     def end_step(self, before_snapshot: Callable[[], None] | None = None) -> None:
-        """Count and record the step, and start its snapshot if an optimizer has stepped."""
+        """End the open step: count it, write its record, and start a snapshot if one is due.
+
+        Only a step with an update gets a snapshot.  If an observer finds the state bad, the rank
+        rolls back or raises.  The step is not counted if the strategy or an observer wants the body
+        to run again for it.
+
+        Args:
+            before_snapshot: called after the step is counted, and before its snapshot.
+        """
         run = self.run
         status = self._status
         hooks = self._hooks
@@ -491,7 +539,11 @@ class StepLifecycle:
             self.snapshots.boundaries.script_ran()
 
     def _at_boundary(self, now_ns: int) -> bool:
-        """Start the snapshot, if one is due.  Returns False if the state is rolled back."""
+        """Start the snapshot if one is due, check the state, and announce the end of the step.
+
+        Returns True normally.  Returns False, without telling the observers that the step has
+        ended, if the state is bad and will be rolled back.
+        """
         status = self._status
         for call in self._announcer.on.before_snapshot:
             call()
@@ -510,16 +562,20 @@ class StepLifecycle:
         return True
 
     def abandon_step(self) -> None:
-        """Leave the current step uncounted."""
+        """Close the open step, if there is one, without counting, recording or saving it."""
         if self._status.stage is IN_STEP:
             self._dry_runs.abandon()
             self._status.stage = BETWEEN_STEPS
             self.batch = None
 
-    # ---- snapshots that are not due
+    # ---- saving outside the schedule
 
     def request_checkpoint(self) -> None:
-        """Have one of the next boundaries written to disk."""
+        """Request a checkpoint of this boundary or one of the next.
+
+        Outside a step no further boundary may follow.  So the newest update then gets a snapshot if
+        it lacks one, and this waits for that snapshot and asks for a checkpoint of it.
+        """
         self.generation.request_checkpoint(self.run.step + (self.stage is not BETWEEN_STEPS))
         # Outside a step it is not certain that another boundary follows.
         if self.stage in (BETWEEN_STEPS, FINISHED):
@@ -531,9 +587,9 @@ class StepLifecycle:
         """Snapshot the newest update, if it has no snapshot because none was due.
 
         All ranks call it before code that may write to the state and then end the run, such as an
-        evaluation.
+        evaluation.  It does nothing with replica groups, or without snapshots in memory.
 
-        An open step must have only just begun, or have been left before its update.
+        If a step is open, that step must have only just begun, or have been left before its update.
         """
         if self.snapshots.lacks_snapshot and self.snapshots.boundaries.holds_update:
             self.snapshots.boundaries.drop_substitute()
@@ -553,14 +609,18 @@ class StepLifecycle:
     # ---- loops that the script leaves
 
     def loop_left(self) -> None:
-        """Reset the loop's callbacks: the script's own code follows, and maybe another loop."""
+        """Forget the callbacks of a loop that is over, and record that the script runs on.
+
+        The script's code may change the state, so the newest boundary can no longer be described.
+        """
         self.loop.forget_callbacks()
         self.snapshots.boundaries.script_ran()
 
     def break_off(self) -> None:
-        """Save the newest update of a script that has left its loop, and may not call ``close``.
+        """Abandon any open step, save the newest update, and wait until its snapshot is complete.
 
-        Without snapshots in memory that is a collective.
+        This is for a script that has left its loop, and may never call ``close``.  A state that an
+        observer finds bad is not saved.  Without snapshots in memory, saving is a collective.
         """
         self.abandon_step()
         boundaries = self.snapshots.boundaries
@@ -570,9 +630,11 @@ class StepLifecycle:
             self.generation.backend.drain()
 
     def take_up(self, aside: Boundaries[Boundary]) -> None:
-        """Go back to the boundary that was set aside, now that the loop is known to have ended.
+        """Make the boundary in ``aside`` the one to save, now that the loop is known to be over.
 
-        If that is the end of a step that the script had left open, the step is counted now.
+        ``aside`` is what ``SnapshotTaker.set_aside`` returned when the script left the loop.  A
+        step that is still open is counted if it had made its update by then, and is otherwise
+        abandoned.  This method saves nothing itself.
         """
         if aside.updated_after(self.run.step):
             # The live state has moved on since, so it must not be saved as that step's.
@@ -583,7 +645,11 @@ class StepLifecycle:
         self.snapshots.take_up(aside)
 
     def pass_loop(self) -> None:
-        """Run a loop's opening and closing checks, for a restored run that had already left it."""
+        """Go through the start and the end of a training loop without running a step.
+
+        This is for a restored run whose script had already left its loop.  The observers still run
+        the checks that they make when a loop starts and before it finishes.
+        """
         self.begin_step(no_batch)
         for call in self._announcer.on.before_finish:
             call()
@@ -597,7 +663,12 @@ class StepLifecycle:
         return paused or self.generation.backend.stop_asked
 
     def may_continue(self) -> bool:
-        """Whether another step may follow.  Waits while the ranks agree on the step to stop at."""
+        """Between steps, carry out a pending rollback or stop, and return whether a step follows.
+
+        If the agent has requested a pause, this waits until the ranks have agreed on a boundary.
+        If they stop at this one, the rank saves and stops.  The result is also False if all steps
+        are done, or if the stage is not BETWEEN_STEPS.
+        """
         if self._status.stage is BETWEEN_STEPS and self.rollback.pending:
             self.snapshots.look_for_changes()
             self.rollback.at_boundary(last=self.run.finished)
@@ -623,11 +694,15 @@ class StepLifecycle:
         return True
 
     def finish(self, *, complete: bool = True, paused: bool = False) -> None:
-        """End the run after its last step.
+        """End the loop after its last step: check the state, save it, and leave the fleet.
+
+        The stage becomes FINISHED, unless the rank has to roll back.  Nothing happens if the stage
+        is not BETWEEN_STEPS.
 
         Args:
-            complete: all replica groups end here.
-            paused: the next launch continues the run nevertheless.
+            complete: the run has reached its end, so all replica groups finish together.  It is
+                False if the script closes the Session earlier.
+            paused: the run is not marked as ended, because the next launch is to continue it.
         """
         if self.stage is not BETWEEN_STEPS:
             return
@@ -654,7 +729,11 @@ class StepLifecycle:
             STOPS.forward()
 
     def leave(self) -> None:
-        """Complete the snapshot in progress and leave the fleet, after the loop has been left."""
+        """Wind up after the loop: complete the snapshot in progress and leave the fleet.
+
+        An open step is abandoned, and the step records are flushed.  The watchdog then sees the
+        rank as finished, unless it has stopped.
+        """
         if not self._status.generation_open:
             return
         self.rollback.leave()
@@ -668,7 +747,10 @@ class StepLifecycle:
             self.set_phase(Phase.FINISHED)
 
     def close(self) -> None:
-        """Leave the loop for good, and remove the hooks."""
+        """Shut down for good: call :meth:`leave`, close the observers, and remove the hooks.
+
+        It also closes the backend and the step records.
+        """
         self.closed = True
         self.leave()
         self.observers.close()
@@ -680,7 +762,7 @@ class StepLifecycle:
             self.generation.end_training()
 
     def _stop(self) -> None:
-        """Stop with the state of the newest boundary."""
+        """Carry out a stop request: save the newest boundary if possible, and end the loop."""
         self.snapshots.boundaries.drop_substitute()
         self.snapshots.keep_pending()
         self._end_early(Phase.STOPPED)
@@ -692,7 +774,11 @@ class StepLifecycle:
         self._end_early(Phase.FINISHED)
 
     def _end_early(self, phase: Phase) -> None:
-        """Take no further step, and show ``phase`` to the watchdog."""
+        """Set the stage to STOPPED, leave the fleet, and complete the snapshot in progress.
+
+        The watchdog is shown ``phase``.  Last comes the loop's ``on_stop`` callback, which may
+        raise.
+        """
         self._status.stage = STOPPED
         self.strategy.close()
         self.generation.flush()

@@ -1,10 +1,13 @@
 """Saves a run where its script leaves the loop, and lets a restart leave it there too.
 
-Python closes a loop's generator in the same way for a ``break``, an exit and an error.  Where the
-loop's own code shows a good reason, the state is saved at once.  Otherwise it is *set aside*: only
-described, and saved once the script exits with code 0, or leaves the loop over epochs as well.
+Python closes a loop's generator in the same way for a ``break``, an exit and an error.  If the
+loop's own code shows that it was left on purpose, the state is saved at once.  Otherwise the state
+is *set aside*: its tensors are listed and the rest is copied, but nothing is saved yet.  It is
+saved later if the script exits with code 0, or leaves the loop over epochs as well.
 
-A step that was left after its update counts, and its snapshot gets a mark (``loop_marks.py``).
+A step is *open* if it has begun and not ended.  If the script leaves an open step after its
+*update*, the optimizer step, that step counts.  Its snapshot then gets a *mark*, which tells a
+resumed run that the loop was left there (``loop_marks.py``).
 """
 
 from __future__ import annotations
@@ -44,8 +47,12 @@ class _Aside:
     """The state at the moment when a loop was left, held until it is known whether to save it.
 
     Attributes:
+        reason: why the loop was left.
+        place: the script's instruction that left the loop; None if it is not known.
         position: the numbers of steps and of optimizer steps.  The state is stale once they change.
-        weights: a sample, which shows writes through ``.data`` that torch does not count.
+        boundaries: a copy of the boundary state machine, which holds what would be saved.
+        weights: a sample of the parameters' values.  It reveals later writes through ``.data``,
+            which torch's version counters miss.
         missing_steps: a warning to show if this state is saved, or "".
     """
 
@@ -81,11 +88,14 @@ class LoopEnd:
         self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
 
     def loop_began(self, exits: LoopExits) -> None:
-        """Called when a loop over steps begins, with that loop's exits."""
+        """Remember ``exits``, the statements that can leave the loop over steps that now begins."""
         self._exits = exits
 
     def step_began(self) -> None:
-        """Called when a step begins.  It notes how often optimizers and schedulers have stepped."""
+        """Record how often optimizers and schedulers have stepped, as a step begins.
+
+        Any state that was set aside is forgotten, because training goes on.
+        """
         counts = self._count_steps()
         if not self._counts or self._counts[-1][0] != counts[0]:
             self._counts.append(counts)
@@ -94,11 +104,14 @@ class LoopEnd:
     # ---- leaving
 
     def steps_left(self, head: Place | None, *, shared: bool = False) -> None:
-        """Called when the script leaves a loop over steps that is not inside ``epochs()``.
+        """Save the state or set it aside, as the script leaves a step loop outside ``epochs()``.
+
+        The state is set aside if an exception has ended the loop, or if a wrapper such as
+        ``islice`` has ended it and ``shared`` is true.
 
         Args:
             head: the loop's ``for`` statement.
-            shared: the script still holds the steps, so another loop may continue them.
+            shared: the script still holds the iterator of steps, so another loop may continue it.
         """
         if not self._can_save():
             return
@@ -109,10 +122,17 @@ class LoopEnd:
             self._save(reason)
 
     def epoch_left(self, head: Place | None, outer: LoopExits, *, last_epoch: bool) -> bool:
-        """Called when the script leaves an epoch's loop over steps; ``outer`` is that over epochs.
+        """Handle the script's leaving the loop over steps inside an epoch of ``epochs()``.
 
-        Returns whether the state can be saved as the end of the epoch.  It can if a resumed run,
-        which finds no step left in the epoch, will go on as this one does.
+        Returns whether the caller may save the state as the end of the epoch.  That is so if a
+        resumed run, which finds no step left in the epoch, will go on as this run does.  An open
+        step that has made its update is then ended here, with a mark.  Otherwise the state is set
+        aside, provided that the run can still save.
+
+        Args:
+            head: the ``for`` statement of the loop over steps.
+            outer: the exits of the loop over epochs.
+            last_epoch: no epoch follows this one.
         """
         if not self._can_save():
             return False
@@ -144,13 +164,22 @@ class LoopEnd:
         return True
 
     def epoch_ended(self) -> None:
-        """Called when the loop over epochs goes on: the last exit has ended only an epoch."""
+        """Forget the state that was set aside, because the loop over epochs goes on.
+
+        The place where the loop over steps was left is remembered as one that ends only an epoch.
+        """
         if self._aside is not None:
             self._epoch_exits.add(self._aside.place)
         self._aside = None
 
     def epochs_left(self, head: Place | None, next_epoch: Callable[[], None]) -> None:
-        """Called when the script leaves the loop over epochs, which begins at ``head``."""
+        """Save the state as the script leaves the loop over epochs; after an error, set it aside.
+
+        Args:
+            head: the ``for`` statement of the loop over epochs.
+            next_epoch: moves the data position to the next epoch.  It is called before the open
+                step's snapshot, if the exit from the loop over steps had only ended the epoch.
+        """
         if not self._can_save():
             return
         reason, place = how_left(head)
@@ -166,11 +195,15 @@ class LoopEnd:
             self._save(reason)
 
     def script_done(self, error: BaseException | None, *, in_loop: bool) -> bool:
-        """Called when the script closes the Session or ends.  Returns whether it tried to save.
+        """Save what is still unsaved of a loop, when the script closes the Session or ends.
+
+        State that was set aside is saved, unless the loop was left by an exception other than the
+        exit in ``error``.  With nothing set aside, the present state is saved if ``in_loop`` is
+        true.  Returns whether a save was attempted.
 
         Args:
-            error: the exit with code 0 that ends the script, if there is one.
-            in_loop: the script has not left its loop before.
+            error: the SystemExit with code 0 that ends the script, or None.
+            in_loop: the script is still inside its training loop.
         """
         if not self._can_save():
             return False
@@ -183,7 +216,12 @@ class LoopEnd:
         return wanted
 
     def _save(self, reason: Reason, before_snapshot: Callable[[], None] | None = None) -> None:
-        """Saves the state that was set aside, or else the present state."""
+        """Save the state that was set aside, or else the present state.
+
+        An open step is counted if it has made its update, and is otherwise abandoned.  ``reason``
+        says why the loop was left, for the mark.  ``before_snapshot`` is passed on to ``end_step``
+        if the present state is saved.
+        """
         lifecycle = self._lifecycle
         with self._saving():
             if (aside := self._current_aside()) is not None:
@@ -199,7 +237,11 @@ class LoopEnd:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Reports an error in the block as a failure of the rank, and then clears the mark."""
+        """Wrap a block that saves: catch its errors, and clear the mark and the state set aside.
+
+        An error is shown to the user and is not raised.  Under a launcher it is also reported as a
+        failure of the rank, unless the script has destroyed its process group.
+        """
         try:
             yield
             self._lifecycle.rollback.leave()
@@ -263,14 +305,15 @@ class LoopEnd:
         return Sample(self._run.training.named_parameters().values())
 
     def _has_process_group(self) -> bool:
-        """Whether this rank is alone, or has not destroyed the default process group."""
+        """Whether this is the job's only rank, or the default process group still exists."""
         return self._run.training.world_size == 1 or dist.is_initialized()
 
     def _all_ranks_are_at(self, step: int) -> bool:
-        """Whether this rank may save ``step``.
+        """Whether this rank may save ``step``, which may depend on the other ranks.
 
-        Ranks that write checkpoints themselves do so together, so all of them must have left the
-        loop at this step.  Under DDP's ``join()`` they have agreed already.
+        With snapshots in memory it always may.  Ranks that write checkpoints themselves do so
+        together, so this waits for all of them to leave the loop at this step; under DDP's
+        ``join()`` they have agreed already.  If they don't, it warns and forgets the boundary.
         """
         lifecycle = self._lifecycle
         backend = lifecycle.generation.backend
@@ -294,7 +337,11 @@ class LoopEnd:
         return counts
 
     def _missing_steps(self) -> str:
-        """A warning if an optimizer or scheduler has yet to step in the open step; else empty."""
+        """Return a warning if the loop was left between an update and another ``step()`` call.
+
+        That is the case if the optimizers or a scheduler have stepped less often in the open step
+        than with the previous updates.  Otherwise the result is "".
+        """
         if not (self._lifecycle.updated and self._counts):
             return ""
         rows = [*self._counts, self._count_steps()]
@@ -310,7 +357,11 @@ class LoopEnd:
         return ""
 
     def _mark(self, reason: Reason) -> dict[str, Any] | None:
-        """The mark for the end of the open step; None if an error may have ended the loop."""
+        """Return the mark to save with the open step, for a loop that was left for ``reason``.
+
+        Returns None, for no mark, if the reason is ITERATOR or UNCLEAR, either of which may hide an
+        error.  It also returns None if a stop request has made the script leave.
+        """
         if reason in (Reason.ITERATOR, Reason.UNCLEAR):
             return None
         mark = Mark("", {}, exits=reason is not Reason.BREAK)
@@ -320,7 +371,10 @@ class LoopEnd:
 
 
 def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The objects that count their steps as torch's schedulers do, also behind wrappers."""
+    """Yield the name and the scheduler for each of ``objects`` that is or wraps a scheduler.
+
+    Any object with a ``last_epoch`` attribute of its own counts as a scheduler.
+    """
     for name, registered in objects.items():
         fields = getattr(registered, "__dict__", {})
         wrapped = [fields.get("scheduler"), *fields.get("_schedulers", ())]
@@ -331,7 +385,11 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def passes_through(error: BaseException | None, place: Place | None) -> bool:
-    """Whether ``error`` is or follows a SystemExit that has passed through ``place``."""
+    """Whether ``error`` or one of its causes is a SystemExit whose traceback includes ``place``.
+
+    ``place`` is an instruction or a function of the script.  The result is False if either argument
+    is None.
+    """
     if error is None or place is None:
         return False
     exits = (cause for cause in causes(error) if isinstance(cause, SystemExit))

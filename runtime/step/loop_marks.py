@@ -1,7 +1,8 @@
 """Records in a snapshot that the script has left its loop, so that a resumed script does too.
 
-Without this *mark*, a script that resumes after its ``break`` would train on.  With it, the loop
-ends at once after a restart, and in a later launch if the exit's condition is still true.
+That record is called a *mark*.  Without it, a script that resumes after its ``break`` would train
+on.  With it, the loop ends at once when the ranks restart after a failure.  When the user launches
+the job again, the loop ends only if the condition of the ``if`` around the exit is still true.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Mark(NamedTuple):
 
 
 class LoopMarks:
-    """Writes and reads the marks of one Session."""
+    """Creates the marks for one Session's snapshots, and acts on the mark of a restored one."""
 
     def __init__(self, lifecycle: StepLifecycle) -> None:
         # Once the script has read `session.stopping` as true, it leaves because of the stop.
@@ -46,16 +47,25 @@ class LoopMarks:
         self._run = lifecycle.run
 
     def state(self, mark: Mark) -> dict[str, Any] | None:
-        """The mark as the open step's snapshot stores it; None if a stop has caused the exit."""
+        """Return the dict that stores ``mark`` in the snapshot at the end of the current step.
+
+        The dict also names that step and this launch.  Returns None if the script leaves because of
+        a stop request or signal, since a resumed run must then train on.
+        """
         if self.saw_stop or STOPS.signalled:
             return None
         launch = launch_of(self._lifecycle.generation.environment)
         return {"step": self._run.step + 1, "launch": launch, "mark": mark._asdict()}
 
     def follow(self, exits: LoopExits | None) -> Mark | None:
-        """Called when the outermost loop begins.  Returns the restored mark if it still applies.
+        """Act on the restored snapshot's mark as the outermost loop begins, and return the mark.
 
-        The whole loop has then ended, unless the mark is ``in_epoch``.
+        Returns None if there is no mark or it no longer applies; the loop then runs as usual.  A
+        mark that applies means that the caller must run no loop, or, if the mark is ``in_epoch``,
+        no further step of that epoch.  The user is told if the mark ends the training.
+
+        Args:
+            exits: the loop's exits, with which a later launch evaluates the mark's condition again.
 
         Raises:
             SystemExit: the mark applies, and the script had left by ``sys.exit(0)``.

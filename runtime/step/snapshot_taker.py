@@ -10,6 +10,12 @@ still be saved.  This module uses both, in three situations:
   after all, unless the state has changed since.
 - When it is not known yet whether the loop has ended, ``set_aside`` returns what could be saved,
   and ``take_up`` goes back to that.
+
+Boundary N is the point after N completed steps, and an *update* is an optimizer step that changes
+the weights.  A *full* description lists the tensors anew, and a *quick* one reuses the previous
+list.  If a boundary was not described in time, a later one with the same weights can be saved as
+its *substitute*.  A ``collectives`` argument is the number of collectives that the rank had
+enqueued at the boundary, or -1 if that is not known.
 """
 
 from __future__ import annotations
@@ -40,10 +46,11 @@ _FIRST_STEPS = 3
 
 
 class SnapshotTaker:
-    """Decides what a rank snapshots, and when.  Without snapshots in memory it saves checkpoints.
+    """Decides at which boundaries a rank saves its state, and hands that state to the backend.
 
-    Saving is then a collective, so each decision to save has to be the same on all ranks.  Whether
-    a periodic snapshot is due comes from the schedule (``budget/pacer.py``).
+    The backend takes snapshots in memory, or else writes checkpoints.  Writing a checkpoint is a
+    collective, so each decision to save then has to be the same on all ranks.  Whether a periodic
+    snapshot is due comes from the schedule (``budget/pacer.py``).
     """
 
     # These belong to one generation, and begin_generation() sets them.
@@ -71,7 +78,7 @@ class SnapshotTaker:
         self._rollback = rollback
 
     def begin_generation(self, generation: Generation, strategy: ReplicaStrategy) -> None:
-        """Save into a generation that has just been opened, and forget all earlier boundaries."""
+        """Switch to a new generation's backend and replica strategy, and forget all boundaries."""
         self.boundaries = Boundaries()
         self.backend = generation.backend
         self._generation = generation
@@ -99,13 +106,20 @@ class SnapshotTaker:
     # ---- at each boundary
 
     def start_new_run(self) -> None:
-        """Snapshot the initial state, and prepare the backend for the state after an update."""
+        """Offer a new run's initial state to the backend for a snapshot.
+
+        The backend is also told which tensors to expect once the first update has created the
+        optimizer state.
+        """
         if self.enabled:
             self._capture()
             self.backend.expect(self._run.training.expected())
 
     def start_restored_run(self) -> None:
-        """Snapshot the restored state, in the cases where it may have no snapshot yet."""
+        """Snapshot the state that was just restored, in the two cases where it may lack one.
+
+        These are a generation that has rebuilt a lost pipeline stage, and a run with no step left.
+        """
         if self._generation.rebuilds:
             # A rebuilt pipeline stage counts as lost until it has a snapshot.
             self._capture(force=True)
@@ -143,9 +157,11 @@ class SnapshotTaker:
         return collectives
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
-        """Snapshot the current boundary if that is due, and otherwise do as little as is safe.
+        """Snapshot the current boundary if a snapshot is due, the run is finished, or ``force``.
 
-        ``force``: take a snapshot even if none is due.
+        Otherwise the boundary is described in advance if it may have to be saved later, or else its
+        description is deferred.  Nothing happens if saving is disabled, if this rank has asked for
+        a rollback, or if a previous trainer has saved this step.
         """
         run = self._run
         # A rank that has asked to roll back has a bad state, and an inherited step has a snapshot.
@@ -177,10 +193,10 @@ class SnapshotTaker:
             self.boundaries.captured()
 
     def _describes_in_advance(self) -> bool:
-        """Whether this boundary may have to be saved after the script has gone on from it.
+        """Whether to describe this boundary now, as it may be saved after the script has run on.
 
-        Otherwise it is described only when a snapshot is due, or once the ranks have agreed to
-        stop at it.  The answer is the same on all ranks, since saving may be a collective.
+        Any other boundary is described only when a snapshot is due, or once the ranks have agreed
+        to stop at it.  The answer is the same on all ranks, since saving may be a collective.
         """
         run = self._run
         if self.boundaries.expects_accumulation(run.step):
@@ -195,9 +211,9 @@ class SnapshotTaker:
     # ---- describing a boundary
 
     def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
-        """Return the current boundary's tensors and other state; None if it can't be saved.
+        """Return the current boundary's tensors and non-tensor state; None without a description.
 
-        A boundary whose description was deferred is described now.
+        If the full description was deferred and the script has not run on since, it is made now.
         """
         deferred = self.boundaries.describable
         if deferred is not None and not self._rollback.requested:
@@ -205,12 +221,19 @@ class SnapshotTaker:
         return self._run.described
 
     def look_for_changes(self) -> None:
-        """Look for changes that no restore undoes, at a boundary that may be saved or parked at."""
+        """Have the rollback check whether the script has changed anything that no restore undoes.
+
+        An example is an unfrozen parameter.  After such a change, the rank can't roll back in place
+        to an earlier step.  It is called where the rank may save, or wait for a rollback.
+        """
         if self._status.steps_done and not self._status.discarding:
             self._rollback.obstacles.step_ended()
 
     def _describe(self, collectives: int, *, substitute: bool = False) -> Boundary:
-        """Describe the current boundary in full, perhaps as the ``substitute`` for a missed one."""
+        """Describe the current boundary in full, store that in :attr:`boundaries`, and return it.
+
+        With ``substitute``, it is stored as the substitute for an earlier boundary that was missed.
+        """
         run = self._run
         if not substitute:
             self.boundaries.end_deferral()
@@ -222,10 +245,10 @@ class SnapshotTaker:
         return boundary
 
     def _try_describing(self, collectives: int, *, substitute: bool = False) -> Boundary | None:
-        """Describe the current boundary, or warn and return None if a tensor has been freed.
+        """Describe the current boundary in full, or warn and return None if a tensor was freed.
 
-        The error is raised at the start of a generation, and where others depend on this rank's
-        description: in a collective save, and in a fleet.
+        That TensorGoneError is raised instead before the generation's first step, and where others
+        depend on this rank's description: in a collective save, and with replica groups.
         """
         try:
             return self._describe(collectives, substitute=substitute)
@@ -238,14 +261,20 @@ class SnapshotTaker:
     def _can_describe_quickly(self) -> bool:
         """Whether a quick description is enough for the current boundary.
 
-        A quick one may prove outdated when it is saved, and in a collective save one rank can't
-        refuse on its own.  Replica groups need full ones, which they send to each other.
+        It is if the list of tensors seems unchanged, snapshots are in memory, and there are no
+        replica groups.  A quick description may prove outdated when it is saved, and in a
+        collective save one rank can't refuse on its own.  Replica groups need full descriptions,
+        which they send to each other.
         """
         may_refuse = isinstance(self.backend, SnapshotBackend) and not self._strategy.connected
         return may_refuse and self._run.training.layout_seems_current()
 
     def _describe_quickly(self, collectives: int) -> None:
-        """Copy what the next step may change, and reuse the previous list of tensors."""
+        """Store a quick description of the current boundary in :attr:`boundaries`.
+
+        It copies what the next step may change, and reuses the previous list of tensors.  If one of
+        those tensors was freed, a full description is tried instead.
+        """
         run = self._run
         try:
             with labelled("describe_state"):
@@ -275,7 +304,10 @@ class SnapshotTaker:
                 call()
 
     def before_writing(self) -> None:
-        """Prepare for a write to the parameters between steps, other than by an optimizer."""
+        """Forget the newest boundary, and wait until the snapshot in progress is complete.
+
+        Call it before code other than an optimizer writes to the parameters between steps.
+        """
         self.drop_boundary()
         self.backend.drain()
 
@@ -290,13 +322,17 @@ class SnapshotTaker:
 
     @property
     def lacks_snapshot(self) -> bool:
-        """Whether this rank takes snapshots, and the newest update exists only in its tensors."""
+        """Whether the newest update is unsaved, and this rank could snapshot it on its own.
+
+        It is always False with replica groups, and where the ranks write checkpoints themselves.
+        """
         return self.has_unsaved_update and not self._strategy.connected and self._in_memory
 
     def serve_save_request(self) -> None:
         """Have the newest snapshot written as a checkpoint, if the script has called ``save()``.
 
-        Such a request normally waits for the next boundary.  Call this when none may follow.
+        Such a request normally waits for the next boundary, so call this when none may follow.  It
+        does nothing if the newest update is not in that snapshot.
         """
         if self._generation.page[Word.SAVE_STEP] and not self.has_unsaved_update:
             self._generation.checkpoint_snapshot()
@@ -312,7 +348,7 @@ class SnapshotTaker:
             self.keep_pending()
 
     def _keep_postponed(self) -> None:
-        """Take the last snapshot, which an observer has postponed."""
+        """Take the final snapshot that an observer has postponed, and wait until it is done."""
         self.keep_pending()
         # The observer's caller may write to the parameters next.
         self.backend.drain()
@@ -320,7 +356,12 @@ class SnapshotTaker:
             self.backend.finish()
 
     def keep_pending(self) -> None:
-        """Snapshot the newest boundary now, unless it has a snapshot or can no longer get one."""
+        """Snapshot the newest boundary now, unless it has a snapshot or can no longer get one.
+
+        The boundary is forgotten afterwards, and the user is warned if it was not described in time
+        or its tensors have changed.  If the agent has reported that snapshots may not reach a
+        checkpoint, the rank also writes its checkpoint file itself.
+        """
         self.described()
         pending, captured, missed = self.boundaries.take()
         if self._rollback.requested:
@@ -354,7 +395,10 @@ class SnapshotTaker:
         )
 
     def _is_intact(self, boundary: Boundary) -> bool:
-        """Whether the tensors still have the values of ``boundary``.  If not, tell the user."""
+        """Whether ``boundary`` can still be saved, because its tensors seem not to have changed.
+
+        If they may have changed, the user is normally told that the step gets no snapshot.
+        """
         # Frozen parameters may count as unchanged where the version counters are checked below.
         frozen = self._in_memory and boundary.writes is None
         in_step = self._status.stage is Stage.IN_STEP
@@ -379,7 +423,7 @@ class SnapshotTaker:
         return True
 
     def _change_since(self, boundary: Boundary) -> str:
-        """Return a phrase for how the tensors have changed since ``boundary``, or ""."""
+        """Return a phrase that says how the tensors changed after ``boundary``; "" if none did."""
         name = boundary.written()
         if name:
             return f"{name} was written to after it, or moved"
@@ -390,10 +434,11 @@ class SnapshotTaker:
     # ---- when it is not known yet whether the loop has ended
 
     def set_aside(self, *, after_update: bool) -> Boundaries[Boundary]:
-        """Return a copy of the boundary's state machine, with what to save if the loop ends here.
+        """Return a copy of :attr:`boundaries` that holds what to save if the loop ends here.
 
-        ``after_update``: a step is open and its update is complete, so its end can be saved.
-        Nothing is changed, and no collective runs, because an error may be on its way.
+        ``after_update`` says that the current step has made its update but has not ended.  The copy
+        then holds a description of the live state, as the end of that step.  The original is not
+        changed and no collective runs, because an exception may be propagating.
         """
         run = self._run
         aside = self.boundaries.set_aside()
@@ -407,7 +452,7 @@ class SnapshotTaker:
         return aside
 
     def _describe_open_step(self, step: int) -> Boundary:
-        """Describe the live state as boundary ``step``, the end of the step that is still open."""
+        """Describe the live state as boundary ``step``, the end of a step that is still running."""
         run = self._run
         try:
             # A state_dict() of the script may read session.step.
@@ -421,5 +466,8 @@ class SnapshotTaker:
             run.described = None
 
     def take_up(self, aside: Boundaries[Boundary]) -> None:
-        """Save from the boundaries that :meth:`set_aside` has returned, and from no later ones."""
+        """Replace :attr:`boundaries` with ``aside``, a copy that :meth:`set_aside` has returned.
+
+        The next save then uses the boundary that was set aside.
+        """
         self.boundaries = aside

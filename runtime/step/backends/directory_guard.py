@@ -2,6 +2,8 @@
 
 A *lock* on the checkpoint directory makes a second job refuse to start.  *Claims*
 (``checkpoint/storage/claim.py``) show later whether a directory was deleted or taken over.
+
+A claim is an empty folder that a job creates in a directory to mark that directory as its own.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ _lock_users: Counter[str] = Counter()
 
 
 class DirectoryGuard:
-    """Holds one Session's lock and claims.  Only rank 0 takes them, and only without a launcher."""
+    """Holds one Session's lock and claims.  Only rank 0 takes them, and only without a launcher.
+
+    ``note`` shows a message to the user, and ``now_s`` is the current monotonic time.
+    """
 
     def __init__(self, note: Callable[[str], None], now_s: float) -> None:
         self._note = note
@@ -40,7 +45,10 @@ class DirectoryGuard:
         self._emptied = False
 
     def lock(self, directory: Path) -> str:
-        """Lock the checkpoint directory.  Returns the reason if that fails, and otherwise ""."""
+        """Lock the checkpoint directory, or share the lock if this process already holds it.
+
+        Returns "" on success, and otherwise the error message.
+        """
         path = os.path.realpath(directory)
         if path not in _lock_fds:
             try:
@@ -62,7 +70,10 @@ class DirectoryGuard:
                 _close_lock(path)
 
     def add_claims(self, run: Claim | None, checkpoints: Claim | None) -> None:
-        """Add the claims on the run directory and on the checkpoint directory."""
+        """Create this job's claims in the run and checkpoint directories, and keep them for checks.
+
+        An argument is None if that directory gets no claim.
+        """
         self.claims = Ownership(run, checkpoints, on_emptied=self._on_emptied)
 
     def _on_emptied(self, text: str) -> None:
@@ -87,9 +98,10 @@ class DirectoryGuard:
         return briefly(check, False)
 
     def prepare_checkpoint(self) -> bool:
-        """Wait until it is clear what has become of the claims, and remove those of other jobs.
+        """Check this job's claims before a checkpoint is written, and remove other jobs' claims.
 
-        Returns whether the checkpoints have disappeared since the previous call.
+        If a claim is missing, this waits several seconds to see whether it comes back.  Returns
+        whether the job has lost its earlier checkpoints since the previous call.
         """
         assert self.claims is not None
         self.claims.settle()

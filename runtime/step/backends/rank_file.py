@@ -1,4 +1,8 @@
-"""Writes one rank's file of a checkpoint, for the standalone backend."""
+"""Writes one rank's file of a checkpoint, for the standalone backend.
+
+The rank normally copies its state into a buffer in host memory, and writes the file from that
+snapshot.  The *capture engine* (``checkpoint/capture/engine.py``) makes the copy.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,10 @@ from ftrain.snapshot.protocol.memory_plan import LARGE_STATE
 
 
 class LocalSlots:
-    """Gives the capture engine one buffer in this process, in place of a snapshot manager's."""
+    """Gives the capture engine one buffer in this process to copy snapshots into.
+
+    It has the interface through which the engine otherwise gets slots from a snapshot manager.
+    """
 
     def __init__(self, note: Callable[[str], None] = lambda text: None) -> None:
         self._note = note
@@ -55,7 +62,10 @@ class LocalSlots:
         return None if self.held is None else self.image
 
     def reserve(self, image_bytes: int) -> None:
-        """Make room for a snapshot of this size, or raise MemoryShortError."""
+        """Allocate a buffer of ``image_bytes``, unless the present one is large enough.
+
+        A smaller buffer is dropped with its snapshot.  Raises MemoryShortError if allocation fails.
+        """
         if self._map is None or len(self._map) < image_bytes:
             self.close()
             try:
@@ -67,7 +77,10 @@ class LocalSlots:
             place_mapping(self._map)
 
     def begin(self, version: VersionId, wait_s: float | None = None) -> memoryview | None:
-        """Return the buffer for a new snapshot, or None if none is reserved."""
+        """Return the buffer for a new snapshot, and mark its contents as incomplete.
+
+        Returns None if :meth:`reserve` has not allocated a buffer.  The arguments are not used.
+        """
         if self._map is None:
             return None
         self.image = memoryview(self._map)
@@ -75,7 +88,10 @@ class LocalSlots:
         return self.image
 
     def enter(self) -> None:
-        """Pin the buffer for fast GPU copies; otherwise pages are allocated on first write."""
+        """Pin the buffer's memory for fast copies from the GPUs, unless it is pinned already.
+
+        The pages of a buffer that is not pinned are allocated when they are first written.
+        """
         if self._map is not None and self._pinned is None:
             pin = partial(pin_or_warn, gpus=self.gpus, warn=self._note)
             self._pinned = PinnedPieces(memoryview(self._map), pin)
@@ -91,18 +107,18 @@ class LocalSlots:
         self.held = None
 
     def enter_more(self) -> bool:
-        """Return False: there is no further slot to prepare."""
+        """Return False, which tells the capture engine that there is no further slot to pin."""
         return False
 
     def begun(self, version: VersionId) -> None:
-        """Do nothing: there is no snapshot manager to notify."""
+        """Do nothing: there is no snapshot manager to tell that a snapshot has begun."""
 
     def sealed(self, version: VersionId, held: Held) -> None:
-        """Record that the snapshot in the buffer is complete."""
+        """Record that the snapshot in the buffer is complete, by storing its summary ``held``."""
         self.held = held
 
     def fileno(self) -> int:
-        """Return -1: there is no connection to a snapshot manager."""
+        """Return -1 in place of a file descriptor: no snapshot manager is connected."""
         return -1
 
     def poll(self) -> FinishRequest | None:
@@ -110,7 +126,10 @@ class LocalSlots:
         return None
 
     def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
-        """Do nothing, since :meth:`poll` returns no request."""
+        """Do nothing.  The engine calls this after finishing another rank's snapshot.
+
+        That never happens here, because :meth:`poll` returns no such request.
+        """
 
 
 class RankFileWriter:
@@ -148,10 +167,16 @@ class RankFileWriter:
         small: SmallState,
         collectives: int,
     ) -> bool:
-        """Write the file of checkpoint ``version``; ``identity`` makes the names in its header.
+        """Write this rank's file of checkpoint ``version``, and return True once it is written.
 
-        Returns False if the state could not be copied; the engine's statistics have the reason.
-        An error of the store is raised.
+        Returns False if the state could not be copied to host memory; the engine's statistics then
+        have the reason.  An error of the store is raised.
+
+        Args:
+            fence: the generation number under which the store files the checkpoint.
+            identity: given a version and a rank, returns the header fields that identify the file.
+            small: the non-tensor state.
+            collectives: how many collectives the rank had enqueued at this step boundary.
         """
         rank = self._environment.rank
         chunk_bytes = self._environment.config.snapshot.chunk_bytes
@@ -187,7 +212,7 @@ class RankFileWriter:
         return True
 
     def _has_room_for_copy(self, copy_bytes: int) -> bool:
-        """Whether the host has memory for a copy of this size in each of its ranks."""
+        """Whether every rank on this host can keep a copy of ``copy_bytes`` in host memory."""
         local_ranks = self._environment.local_world_size
         share_max = self._environment.config.snapshot.memory_share_max
         more_bytes = (copy_bytes - self._slots.nbytes) * local_ranks

@@ -9,6 +9,10 @@ pauses for each checkpoint, which is a collective:
 
 Without a launcher, the backend also does some of the launcher's jobs: it chooses the checkpoint to
 restore, guards the directories (``directory_guard.py``) and handles the stop signals.
+
+*Boundary* N is the point after N completed steps.  A checkpoint is identified by its step and its
+*fence*, the number of the generation that wrote it.  A *claim* is an empty folder with which a job
+marks a directory as its own.
 """
 
 from __future__ import annotations
@@ -104,7 +108,11 @@ class Looks:
         return step >= self._next_step
 
     def proposal(self, step: int, now_s: float) -> int:
-        """Return how many steps should pass until the next vote, judging by the recent speed."""
+        """Return how many steps should pass until the next vote, judging by the recent speed.
+
+        The speed is measured since the previous call, so this also records ``step`` and ``now_s``.
+        The result is at least 1, and at most twice the present gap between votes.
+        """
         steps = 1
         if self._proposed_s is not None and now_s > self._proposed_s:
             steps_per_s = (step - self._proposed_step) / (now_s - self._proposed_s)
@@ -121,7 +129,7 @@ class Looks:
 
 
 class _SignalHandler(NamedTuple):
-    """A signal handler that the backend has installed, and the one that it has replaced."""
+    """A signal's number, the handler that the backend has installed, and the previous handler."""
 
     number: int
     installed: object
@@ -129,7 +137,10 @@ class _SignalHandler(NamedTuple):
 
 
 class _RestoreResult(NamedTuple):
-    """The non-tensor state of a checkpoint that this rank has restored, or why it could not."""
+    """The result of this rank's attempt to restore one checkpoint.
+
+    ``small`` is the non-tensor state.  It is None after a failure, and ``problem`` then says why.
+    """
 
     small: dict[str, Any] | None
     problem: str = ""
@@ -139,12 +150,14 @@ class StandaloneBackend:
     """Writes checkpoints: at the configured interval, on request or signal, and at the end.
 
     All ranks must call :meth:`restore`, :meth:`is_due` and :meth:`capture` in the same order,
-    because those run collectives.
+    because those methods run collectives.
 
     Args:
-        writing: makes the context in which each checkpoint is written.
-        planned: restores what the coordinator chose, in a job whose snapshots did not fit.
-        disconnect: releases what ``planned`` needs.
+        note: shows a message to the user.
+        writing: returns a context manager, inside which each checkpoint is written.
+        planned: a function that restores the state that the coordinator has chosen.  It is given
+            only in a job whose snapshots did not fit in memory.
+        disconnect: closes the connection to the snapshot manager that ``planned`` uses.
     """
 
     # These parts of the ``Backend`` interface concern snapshots, of which there are none here.
@@ -201,7 +214,10 @@ class StandaloneBackend:
             self._catch_signals()
 
     def _init_origin(self) -> None:
-        """Create the fields that say what the run continues from.  :meth:`restore` sets them."""
+        """Initialize the fields for the generation, the fence and the checkpoint that is resumed.
+
+        :meth:`restore` gives them their real values.
+        """
         context = self._environment.context
 
         # The generation, and the number under which this launch writes checkpoints.  That fence is
@@ -260,7 +276,11 @@ class StandaloneBackend:
         self._directory_lost = False
 
     def _open_store(self, launch: str) -> None:
-        """Create the checkpoint store, its publisher, and the claim that ``launch`` has on it."""
+        """Create the checkpoint store, and the publisher that writes its manifests.
+
+        ``launch`` is the ID of this launch, which names its claim on the checkpoint directory.  It
+        is "" while a run without a launcher has no ID yet.
+        """
         config = self._config
         context = self._environment.context
         directory = config.dir or f"{self.run_dir}/checkpoints"
@@ -282,9 +302,11 @@ class StandaloneBackend:
     def restore(
         self, state: TrainingState, progress: RestoreProgress | None = None
     ) -> dict[str, Any] | None:
-        """Restore what the coordinator has planned, or else the newest usable checkpoint.
+        """Load into ``state`` what the coordinator has planned, or the newest usable checkpoint.
 
-        Returns the non-tensor state, or None for a new run.
+        Returns the non-tensor state, or None for a new run.  It also sets the fence of this
+        launch's checkpoints.  Without a launcher, rank 0 first locks and claims the directories,
+        and all ranks raise RunDirectoryError if another job holds the lock.
         """
         environment = self._environment
         context = environment.context
@@ -330,9 +352,11 @@ class StandaloneBackend:
         count: int,
         progress: RestoreProgress,
     ) -> dict[str, Any]:
-        """Try rank 0's ``count`` checkpoints, newest first, until all ranks can restore one.
+        """Try the checkpoints from newest to oldest, until all ranks have restored the same one.
 
-        Returns its non-tensor state.  Raises RestoreError if none is usable.
+        Returns that checkpoint's non-tensor state, or raises RestoreError if none is usable.
+        ``survey`` is this rank's listing of the checkpoints.  All ranks follow rank 0's listing,
+        which has ``count`` entries.
         """
         problems = list(survey.problems)
         for index in range(count):
@@ -366,7 +390,11 @@ class StandaloneBackend:
     def _restore_version(
         self, state: TrainingState, version: DurableVersion | None, progress: RestoreProgress
     ) -> _RestoreResult:
-        """Load one checkpoint into ``state``.  ``version`` is None if this rank does not see it."""
+        """Load checkpoint ``version`` into ``state``; return its non-tensor state or the problem.
+
+        ``version`` is None if rank 0 has chosen a checkpoint that is missing from this rank's
+        listing.  That counts as a failure.
+        """
         if version is None:
             return _RestoreResult(None, f"it is not in {self._store.name} as this rank sees it")
         rank = self._environment.rank
@@ -385,9 +413,11 @@ class StandaloneBackend:
         return _RestoreResult(small)
 
     def _continue_from(self, version: DurableVersion, *, admitted: bool) -> None:
-        """Make ``version`` the parent of this launch's checkpoints.
+        """Record that the run resumes from checkpoint ``version``, the parent of those it writes.
 
-        Unless it is ``admitted``, it belongs to another run or trainer, and was not loaded.
+        Without a launcher, rank 0 also marks the older checkpoints that may be deleted when the
+        disk is full.  ``admitted`` is False if the checkpoint belongs to another run or trainer and
+        was not loaded; :meth:`tell_resume` then does not announce it.
         """
         if admitted:
             self._resume_to_tell = version
@@ -399,14 +429,21 @@ class StandaloneBackend:
             self._publisher.mark_expendable()
 
     def tell_resume(self) -> None:
-        """Name the restored checkpoint, once the Session knows how its steps are counted."""
+        """Tell the user, once, from which step and checkpoint a run without a launcher resumes.
+
+        This is separate from :meth:`restore`, because the Session must know first how to number its
+        steps.
+        """
         version = self._resume_to_tell
         if version is not None:
             self._resume_to_tell = None
             self._tell(f"resumes at step {own_step(version.step)} from {version.path}")
 
     def _follow_plan(self, state: TrainingState, context: RankContext) -> None:
-        """Record what the run continues from, after the coordinator's plan has been restored."""
+        """Record what the run continues from, after the coordinator's plan has been restored.
+
+        If the state came from a snapshot in memory, this also requests a checkpoint.
+        """
         plan = context.formation.restore
         self._topology = state.adopted_topology or self._topology
         self._fence = self.epoch
@@ -420,7 +457,11 @@ class StandaloneBackend:
             self._saved_step = step
 
     def _refuse_skips(self, step: int) -> None:
-        """Raise UsageError for planned skips without a launcher: they need its restore plan."""
+        """Raise UsageError if batches from ``step`` on must be skipped, and there is no launcher.
+
+        A rollback stores such skips with the checkpoints.  Only a launcher's restore plan applies
+        them.
+        """
         if self._environment.context is not None:
             return
         skips = self._store.marks().skips_from(step)
@@ -444,13 +485,20 @@ class StandaloneBackend:
     # ---- owning the directories
 
     def _lock_directory(self) -> str:
-        """Lock the checkpoint directory, unless a launcher does; returns an error text, or ""."""
+        """Lock the checkpoint directory, on rank 0 of a run that saves without a launcher.
+
+        Returns the error message if locking fails, and "" in every other case.
+        """
         if self._environment.rank or self._environment.context or not self._config.enabled:
             return ""
         return self._guard.lock(self._store.directory)
 
     def _add_claims(self, launch: str) -> None:
-        """Add this job's claims.  Other jobs' stay until it saves, because it may only read."""
+        """Reopen the store under the ID ``launch``, and have rank 0 claim the directories.
+
+        Other jobs' claims stay until this job's first checkpoint, because this job may only want to
+        read.
+        """
         self._open_store(launch)
         if self._environment.rank == 0:
             # Scripts with a checkpoint.dir of their own may share the default run directory.
@@ -465,7 +513,11 @@ class StandaloneBackend:
             self._publisher.unmark_expendable()
 
     def _claim_exists(self) -> bool:
-        """Whether the checkpoint directory can be changed without waiting for a missing claim."""
+        """Whether this job's claim is still in the checkpoint directory; True if it needs none.
+
+        Callers check this before they change the directory, which would wait for a missing claim.
+        An error of the file system gives False.
+        """
         with suppress(OSError):
             return self._claim is None or self._claim.exists()
         return False
@@ -481,20 +533,27 @@ class StandaloneBackend:
         self._save_asked = True
 
     def is_due(self, step: int) -> bool:
-        """Whether :meth:`capture` would write boundary ``step``.  If not, it need not be called."""
+        """Whether a checkpoint is due at boundary ``step``.  The ranks may vote to decide that.
+
+        The answer is stored for :meth:`capture`, which the caller may leave out if it is False.
+        """
         self._decided_due = self._config.enabled and self._decide(step)
         self._decided_step = step
         return self._decided_due
 
     def _decide(self, step: int) -> bool:
-        """Whether the vote or the interval in steps asks for a checkpoint at this boundary."""
+        """Whether a checkpoint is due at boundary ``step``, by vote or by the interval in steps.
+
+        It may run a vote.  It records ``step``, so it must be called only once for each boundary.
+        """
         previous = min(self._previous_step, step - 1)
         self._previous_step = step
         return self._vote(step) or crossed(self._config.durable_every_steps, previous, step)
 
     def _vote(self, step: int) -> bool:
-        """Whether the ranks have voted to save or stop at this boundary; all get the same answer.
+        """Hold a vote if one is due, and return whether any rank wants to save or to stop.
 
+        All ranks get the same answer.  A vote to stop makes ``step`` the boundary to stop at.
         Under NCCL a vote's result is read one step later, so that the GPU's queue stays full.
         """
         read_result = self._open_vote
@@ -515,7 +574,12 @@ class StandaloneBackend:
         return bool(stop or save)
 
     def _start_vote(self, step: int) -> Callable[[], list[int]]:
-        """Send this rank's wishes.  The returned function waits for the maximum of all ranks'."""
+        """Start the collective of a vote, and return a function that waits for its result.
+
+        Each rank contributes three numbers: whether it wants to stop, whether it wants to save, and
+        the steps until the next vote, which only rank 0 proposes.  The result is the maximum of
+        each number over all ranks.
+        """
         now_s = time.monotonic()
         is_rank_0 = self._environment.rank == 0
         keeps_time = is_rank_0 and not self._config.durable_every_steps
@@ -527,7 +591,10 @@ class StandaloneBackend:
         return self._agreement.start_most([int(stop), int(save), steps_to_next_vote])
 
     def _adapt_interval(self, write_s: float) -> None:
-        """On rank 0, adapt the time between checkpoints to ``write_s``, which the last one took."""
+        """On rank 0, adapt the time between checkpoints to how long writing one takes.
+
+        ``write_s`` is the duration of the checkpoint that has just been written.
+        """
         environment = self._environment
         before = self._interval
         interval = before.after_write(self._config, write_s, pauses=True)
@@ -542,7 +609,11 @@ class StandaloneBackend:
     # ---- saving
 
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
-        """Have all ranks call ``verify`` before each checkpoint; it may raise NumericsError."""
+        """Register ``verify``, which all ranks then call before each checkpoint.
+
+        ``verify`` raises NumericsError if the state has non-finite values.  ``check`` is not used
+        by this backend.
+        """
         self._verify = verify
 
     def capture(
@@ -555,9 +626,16 @@ class StandaloneBackend:
         last: bool,
         copied_step_s: float = 0.0,
     ) -> bool:
-        """Write a checkpoint of boundary ``step`` if one is due, or if it is the ``last``.
+        """Write a checkpoint of boundary ``step`` if one is due, or if ``last`` is true.
 
-        Returns whether the boundary has a checkpoint now, or needs none.
+        Returns whether the boundary has a checkpoint now.  The result is also True at step 0 and if
+        checkpoints are disabled, where nothing is written.  A failed write is not raised.
+
+        Args:
+            small: the non-tensor state.
+            collectives: how many collectives the rank had enqueued at the boundary.
+            last: no further step may follow.  If the write fails, :attr:`unsaved` says why.
+            copied_step_s: not used by this backend.
         """
         if not self._config.enabled or step == 0:
             return True
@@ -588,7 +666,11 @@ class StandaloneBackend:
         small: SmallState,
         collectives: int,
     ) -> None:
-        """Write a checkpoint, with a second attempt if its directory disappears meanwhile."""
+        """Check the state for non-finite values, and write the checkpoint of boundary ``step``.
+
+        A second attempt is made if the directory disappears during the first.  Nothing happens if
+        the boundary has a checkpoint already.
+        """
         if step == self._saved_step:
             return
         self._verify()
@@ -600,9 +682,12 @@ class StandaloneBackend:
         self._attempted_s = time.monotonic()
 
     def _may_write(self, step: int, *, retry: bool) -> bool:
-        """Whether the ranks make this attempt.  Rank 0 decides, after checking its claims.
+        """Whether the ranks should try to write the checkpoint of ``step``.  All get one answer.
 
-        A ``retry`` is made only if the directory was lost during the first attempt.
+        Without a launcher, rank 0 decides after checking its claims.  It allows a second attempt
+        (``retry``) only if the checkpoints disappeared during the first.  If the job has lost a
+        directory for good, this also makes all ranks stop at ``step``.  Under a launcher, the first
+        attempt is always made and the second never.
         """
         if self._environment.context is not None:
             # The coordinator watches the directories.
@@ -630,7 +715,10 @@ class StandaloneBackend:
         small: SmallState,
         collectives: int,
     ) -> None:
-        """Write all ranks' files and publish them, or else delete what was written."""
+        """Make one attempt at a checkpoint: each rank writes its file, and rank 0 the manifest.
+
+        If all succeed, the step is recorded as saved.  Otherwise rank 0 deletes the files.
+        """
         step = version.step
         is_rank_0 = self._environment.rank == 0
         self._failure = ""
@@ -651,7 +739,7 @@ class StandaloneBackend:
         small: SmallState,
         collectives: int,
     ) -> bool:
-        """Write this rank's file, and return whether that has succeeded."""
+        """Write this rank's file and return True, or record why that failed and return False."""
         try:
             written = self._writer.write(
                 self._store, self._fence, self._identity, version, tensors, small, collectives
@@ -666,7 +754,7 @@ class StandaloneBackend:
         return written
 
     def _identity(self, version: VersionId, rank: int) -> ImageIdentity:
-        """Return what the header of a rank's file says about its origin."""
+        """Return the header fields that say which run, checkpoint and rank a file belongs to."""
         return ImageIdentity(
             run_id=self._run_id,
             topology=self._topology,
@@ -678,7 +766,10 @@ class StandaloneBackend:
         )
 
     def _publish(self, version: VersionId) -> bool:
-        """Write the checkpoint's manifest, and return whether that has succeeded."""
+        """Write the checkpoint's manifest, and return whether that has succeeded.
+
+        Without a launcher, this also deletes the old checkpoints that are no longer to be kept.
+        """
         # A coordinator deletes old checkpoints itself, because only it knows which are pinned or
         # being uploaded.
         sweep = self._environment.context is None
@@ -693,7 +784,10 @@ class StandaloneBackend:
         return True
 
     def statistics(self) -> CaptureStatistics:
-        """Return what copying the state for checkpoints has cost so far."""
+        """Return the capture engine's statistics on copying the state to host memory.
+
+        They are empty while there is no engine, as before the first checkpoint.
+        """
         engine = self._writer.engine
         return engine.statistics() if engine is not None else CaptureStatistics()
 
@@ -703,22 +797,29 @@ class StandaloneBackend:
         """Do nothing: there are no snapshots, and a checkpoint would pause training."""
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
-        """Do nothing: memory is reserved when a checkpoint is written."""
+        """Do nothing: memory for ``tensors`` is reserved only when a checkpoint is written."""
 
     def is_quiet(self) -> bool:
-        """Return False: any boundary may have changed the statistics."""
+        """Return False, so that the optimizer hook never assumes that this backend was idle.
+
+        Any boundary may have written a checkpoint, and so have changed :meth:`statistics`.
+        """
         return False
 
     def barrier(self, step: int | None = None) -> None:
-        """Do nothing: no snapshot runs in the background."""
+        """Return at once: an optimizer step has no background copy of the tensors to wait for."""
 
     def drain(self) -> None:
-        """Do nothing: no snapshot runs in the background."""
+        """Return at once: there is no snapshot in the background to wait for."""
 
     # ---- stopping and ending
 
     def _catch_signals(self) -> None:
-        """Make SIGTERM, SIGUSR1 and the first Ctrl-C ask for a stop at the next boundary."""
+        """Install handlers with which SIGTERM, SIGUSR1 and Ctrl-C ask the ranks to save and stop.
+
+        Each handler works once, and then puts the previous handler back.  None is installed outside
+        the main thread, or for a signal that the script handles or ignores.
+        """
         if threading.current_thread() is not threading.main_thread():
             return
         pid = os.getpid()
@@ -740,9 +841,11 @@ class StandaloneBackend:
             self._handlers.append(_SignalHandler(number, ask, previous))
 
     def all_ranks_are_at(self, step: int) -> bool:
-        """Whether all ranks call this with ``step``, within the grace period.
+        """Wait up to ``launch.stop_grace_s`` for all ranks to call this with the same ``step``.
 
-        All get the same answer.  It is no collective, because other ranks may still be training.
+        Returns whether they did, and all ranks get the same answer.  They meet in the process
+        group's store and not in a collective, because other ranks may still be training.  Without
+        such a store, or with checkpoints disabled, the result is True at once.
         """
         store, ranks = group_store()
         if store is None or not self._config.enabled:
@@ -767,7 +870,11 @@ class StandaloneBackend:
         return self._stop_step == step
 
     def stop(self, step: int) -> int:
-        """Tell the user whether boundary ``step`` was saved, and return the script's exit code."""
+        """Tell the user whether boundary ``step`` was saved, and return the script's exit code.
+
+        The code is ``EXIT_SAVED`` if it was saved.  It is 1 if it was not, or if the job stops
+        because it has lost a directory.
+        """
         if self._directory_lost:
             # Rank 0 has already explained it.
             return 1
@@ -786,7 +893,10 @@ class StandaloneBackend:
             self._guard.unlock()
 
     def close(self) -> None:
-        """Restore the signal handlers, unless the script has installed its own since."""
+        """Put the previous signal handlers back, and drop the check for non-finite values.
+
+        A handler that the script has installed in the meantime stays in place.
+        """
         self._verify = lambda: None
         if threading.current_thread() is threading.main_thread():
             for handler in self._handlers:

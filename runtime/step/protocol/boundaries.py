@@ -6,6 +6,11 @@ changes as soon as the script runs on.  So a boundary can be saved only if it is
 that, which means that its tensors are listed and the rest is copied.  Describing takes time and
 most boundaries are never saved, so it is deferred where possible.
 
+An *update* is an optimizer step that changes the weights.  A *quick* description reuses the
+previous list of tensors, and a *full* one lists them anew.  A boundary is *missed* if the script
+runs on before it is described.  A later boundary with the same weights can then be described as its
+*substitute*.
+
 :class:`BoundaryState` explains the states.  Each event is a method of :class:`Boundaries`, and it
 leaves the state as it is unless this table has a row for it:
 
@@ -78,19 +83,22 @@ _CAPTURED = BoundaryState.CAPTURED
 
 
 class Deferred(NamedTuple):
-    """A boundary whose full description was put off, and the collectives enqueued up to it."""
+    """A boundary whose full description was put off.
+
+    ``collectives`` is the number of collectives that the rank had enqueued at that boundary.
+    """
 
     step: int
     collectives: int
 
 
 class Taken(NamedTuple, Generic[_Description]):
-    """What there is to save when no step follows.
+    """The result of :meth:`Boundaries.take`: what can be saved when no further step follows.
 
     Args:
-        description: the boundary to save, or None if there is none.
+        description: the description of the boundary to save, or None if there is none.
         captured: whether that boundary has a snapshot already.
-        missed: a boundary that should have been saved, but has no description.
+        missed: a boundary that should have been saved but has no description, or None.
     """
 
     description: _Description | None
@@ -99,7 +107,10 @@ class Taken(NamedTuple, Generic[_Description]):
 
 
 class Boundaries(Generic[_Description]):
-    """Tracks the boundaries of one generation.  Boundary N is the one after N completed steps."""
+    """Tracks the newest boundary of a generation that is worth saving, and holds its description.
+
+    Boundary N is the one after N completed steps.
+    """
 
     def __init__(self) -> None:
         self.state = _EMPTY
@@ -120,7 +131,13 @@ class Boundaries(Generic[_Description]):
     # ---- events
 
     def reached(self, step: int, *, accumulated: bool, updated: bool, skipped: bool) -> None:
-        """Record what the step before boundary ``step`` has done.  The state does not change."""
+        """Record what kind of step has led to boundary ``step``.  :attr:`state` does not change.
+
+        Args:
+            accumulated: the step has only accumulated gradients.
+            updated: the step has updated the weights.
+            skipped: the step's batch was skipped, in place of an update.
+        """
         if accumulated:
             self._accumulates_until = step + _ACCUMULATION_STEPS
         if updated:
@@ -129,29 +146,40 @@ class Boundaries(Generic[_Description]):
             self._skipped_step = step
 
     def defer(self, step: int, collectives: int) -> None:
-        """Track boundary ``step``, which has just been reached, without a description."""
+        """Make ``step`` the tracked boundary, put off its description, and drop any earlier one.
+
+        ``collectives`` is the number of collectives that the rank has enqueued so far.
+        """
         self.state = _DEFERRED
         self._deferred = Deferred(step, collectives)
         self._description = None
 
     def describe_quickly(self, step: int, collectives: int, description: _Description) -> None:
-        """Track boundary ``step``, which has just been reached, with a quick description."""
+        """Make ``step`` the tracked boundary, and hold ``description`` as its quick description.
+
+        A full description can replace it until the script runs on.  ``collectives`` is the number
+        of collectives that the rank has enqueued so far.
+        """
         self.state = _QUICK
         self._deferred = Deferred(step, collectives)
         self._description = description
         self._described_step = step
 
     def script_ran(self) -> None:
-        """Record that the script has run on, so that the boundary can no longer be described."""
+        """Record that the script's code has run since the boundary, and may have changed state.
+
+        A deferred boundary becomes missed, and a quick description can no longer be replaced.
+        """
         if self.state is _DEFERRED:
             self.state = _MISSED
         elif self.state is _QUICK:
             self.state = _QUICK_ONLY
 
     def end_deferral(self) -> None:
-        """Forget the deferred boundary, because the current one is about to be described.
+        """Forget a deferred, missed or quickly described boundary, before a full description.
 
-        It is a separate event so that a description that fails is not tried again.
+        A substitute stays, and becomes the tracked boundary.  This is separate from
+        :meth:`describe` so that a description that fails is not tried again.
         """
         if self.state is _SUBSTITUTED:
             self.state = _DESCRIBED
@@ -160,9 +188,10 @@ class Boundaries(Generic[_Description]):
             self._description = None
 
     def describe(self, step: int, description: _Description) -> None:
-        """Hold the description of boundary ``step``, in place of any earlier one.
+        """Hold the description of boundary ``step``, in place of any earlier description.
 
-        Unless :meth:`end_deferral` came first, it is the substitute for a missed boundary.
+        If a deferred or missed boundary is still tracked, the new one becomes its substitute.  Call
+        :meth:`end_deferral` first to prevent that.
         """
         if self.state in (_EMPTY, _CAPTURED):
             self.state = _DESCRIBED
@@ -177,9 +206,10 @@ class Boundaries(Generic[_Description]):
             self.state = _CAPTURED
 
     def drop_substitute(self) -> None:
-        """Forget a substitute, because training may resume from what is saved.
+        """Forget the substitute's description, if there is one, so the boundary is missed again.
 
-        A substitute lies within a gradient accumulation, and snapshots have no gradients.
+        Call it before a save from which training may resume.  A substitute lies in the middle of a
+        gradient accumulation, and a snapshot would lack the accumulated gradients.
         """
         if self.state is _SUBSTITUTED:
             self.state = _MISSED
@@ -191,7 +221,10 @@ class Boundaries(Generic[_Description]):
         self._description = None
 
     def take(self) -> Taken[_Description]:
-        """Return what there is to save, and forget it, so that it is saved only once."""
+        """Return the tracked boundary's description and status, and reset the state to EMPTY.
+
+        The reset ensures that the boundary is saved only once.
+        """
         undescribed = self.state in (_DEFERRED, _MISSED, _SUBSTITUTED)
         missed = self._deferred if undescribed else None
         taken = Taken(self._description, self.state is _CAPTURED, missed)
@@ -201,29 +234,35 @@ class Boundaries(Generic[_Description]):
     # ---- questions
 
     def set_aside(self) -> Boundaries[_Description]:
-        """Return a copy of the machine, to save from after the script has run on."""
+        """Return a copy of this state machine, from which the boundary can be saved later.
+
+        The copy has received :meth:`script_ran`, because the script will have run on by then.
+        """
         aside = copy.copy(self)
         aside.script_ran()
         return aside
 
     @property
     def pending(self) -> _Description | None:
-        """The description that :meth:`take` would return."""
+        """The description that is held for saving, or None.  Unlike :meth:`take`, this keeps it."""
         return self._description
 
     @property
     def describable(self) -> Deferred | None:
-        """The boundary that lacks a full description and can still get one, if there is one."""
+        """The boundary that lacks a full description and can still get one; otherwise None."""
         return self._deferred if self.state in (_DEFERRED, _QUICK) else None
 
     @property
     def needs_substitute(self) -> bool:
-        """Whether the weights of the newest update are in no description."""
+        """Whether the boundary after the newest update has neither description nor substitute."""
         return self.state in (_DEFERRED, _MISSED)
 
     @property
     def holds_update(self) -> bool:
-        """Whether a boundary is tracked, other than one that follows a skipped update."""
+        """Whether the tracked boundary follows a real update, and not a skipped one.
+
+        It is False if no boundary is tracked, and can be True for one that has no description.
+        """
         if self.state in (_DESCRIBED, _CAPTURED):
             return self._described_step != self._skipped_step
         return self.state is not _EMPTY
