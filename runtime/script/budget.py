@@ -28,9 +28,10 @@ _VALUE_UNITS_MIN = TENSOR_UNITS + 2
 
 @dataclass(slots=True)
 class Budget:
-    """How much may be read.  A reader sets the limits that it needs, and the others don't apply.
+    """Limits how much of the script's objects a traversal may read.
 
-    To keep count, a reader subtracts from the totals of a :meth:`copy`.
+    A caller sets the limits that it needs.  The others are unlimited, except for ``elements``.  To
+    keep count, the caller takes a :meth:`copy`, and subtracts from its fields what it has used.
     """
 
     # Limits on the data: the items and attributes that are looked at in all, the bytes of strings
@@ -54,8 +55,10 @@ class Budget:
         return replace(self)
 
     def work_for_one_value(self, after: int = 0) -> int:
-        """Returns the work that the next value may take, once ``after`` more units are spent.
+        """Returns how many units of work reading the next value may take.
 
-        No value gets more than half of what is left, so that later values still get some.
+        That is half of what is left once ``after`` more units are spent, so that later values still
+        get some.  It is never less than a small minimum, which suffices for a number or a small
+        tensor.
         """
         return max((self.work - after) // 2, _VALUE_UNITS_MIN)

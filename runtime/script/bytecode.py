@@ -25,7 +25,10 @@ def is_fetching_item(frame: FrameType) -> bool:
 
 
 def is_dropping_iterator(frame: FrameType) -> bool:
-    """Whether the frame discards a loop's iterator, as it does for ``break`` and ``return``."""
+    """Whether the frame's current instruction pops a value off the interpreter's stack.
+
+    That is how ``break`` and ``return`` discard the iterator of a ``for`` loop.
+    """
     return _running_operation(frame) in ("POP_TOP", "POP_ITER")
 
 
@@ -55,14 +58,17 @@ def _on_current_line(frame: FrameType) -> Iterator[dis.Instruction]:
 
 
 def running_expression(frame: FrameType) -> tuple[int, slice]:
-    """The line of the expression that the frame is evaluating, and its bytes in that line."""
+    """Returns the line number and the columns of the expression that the frame is evaluating.
+
+    The columns are a slice of the line's UTF-8 bytes.  The line number is 0 if it is unknown.
+    """
     # There is one position for every two bytes of code.
     line, _, start, end = list(frame.f_code.co_positions())[frame.f_lasti // 2]
     return line or 0, slice(start, end)
 
 
 def loop_targets(frame: FrameType) -> Iterator[str]:
-    """The variables of the ``for`` loops that the frame is in, outermost first."""
+    """Yields the variables' names of the ``for`` loops that the frame is in, outermost first."""
     operations = list(dis.get_instructions(frame.f_code))
     for index, loop in enumerate(operations):
         if loop.opname != "FOR_ITER" or not loop.offset < frame.f_lasti < loop.argval:
@@ -102,7 +108,10 @@ def sets_attribute(code: CodeType, name: str) -> bool:
 
 
 def owners_of_attribute(code: CodeType, name: str) -> Iterator[str]:
-    """For each ``owner.name`` in ``code``: the owner's name, or "super" for ``super().name``."""
+    """Yields the name before the dot for each read of the attribute ``name`` in ``code``.
+
+    That is "model" for ``model.name``, and "super" for ``super().name``.
+    """
     for owner, load in pairwise(dis.get_instructions(code)):
         if load.argval != name or not load.opname.startswith("LOAD_"):
             continue
@@ -113,7 +122,7 @@ def owners_of_attribute(code: CodeType, name: str) -> Iterator[str]:
 
 @lru_cache(maxsize=64)
 def incremented_variables(code: CodeType) -> list[str]:
-    """The local variables that ``code`` changes with ``+=``, sorted."""
+    """Returns the sorted names of the local variables that ``code`` changes with ``+=``."""
     names = set()
     for operation, following in pairwise(dis.get_instructions(code)):
         if operation.argrepr == "+=" and following.opname.startswith("STORE_FAST"):
@@ -122,7 +131,7 @@ def incremented_variables(code: CodeType) -> list[str]:
 
 
 def imported_modules(code: CodeType) -> Iterator[str]:
-    """The modules that the ``import`` statements in ``code``, or in code inside it, name."""
+    """Yields the name of each module that ``code``, or code nested in it, imports."""
     for part in code_in(code):
         for operation in dis.get_instructions(part):
             if operation.opname == "IMPORT_NAME":

@@ -23,7 +23,7 @@ def is_in_own_file(function: FunctionType) -> bool:
 
 
 def names_used_by(function: FunctionType) -> set[str]:
-    """Returns the globals and attributes that the function, or code inside it, names."""
+    """Returns the names of the globals and attributes that the function or its nested code uses."""
     return {name for code in code_in(function.__code__) for name in code.co_names}
 
 
@@ -33,16 +33,20 @@ def packages_imported_by(function: FunctionType) -> set[str]:
 
 
 def code_definition(code: CodeType) -> list[object]:
-    """Returns the instructions, constants and names of code, without its lines and its file."""
+    """Returns a code object's instructions, constants and names, but no line numbers or path."""
     names = code.co_names, code.co_varnames, code.co_freevars
     return [code.co_code, code.co_exceptiontable, code.co_consts, code.co_flags, names]
 
 
 def function_definition(function: FunctionType) -> list[object]:
-    """Returns a function's code and the values that it uses; for a library's, name and closure.
+    """Returns the values that decide what a function does, for hashing into a cache key.
+
+    For a user's function these are its code, defaults, closure and attributes, and the globals that
+    it uses, also from the user's other modules.  For a library's function they are only its module,
+    its name and its closure.
 
     Raises:
-        StateError: the function calls ``globals()``.
+        StateError: the user's function calls ``globals()``.
     """
     code = function.__code__
     closure = list(closure_of(function).values())

@@ -1,7 +1,12 @@
 """Finds the ``if`` statements around the exits of the script's loop, and whether they are true.
 
-A saved condition is only compared with those in the running script's source, and never evaluated
-itself.  Evaluating runs none of the script's code (``expressions.py``).
+An *exit* is a ``break``, a ``return``, or a statement that ends the program, such as
+``sys.exit()``.  The argument ``exits`` gives the training loop's syntax tree and the frame that
+runs it.
+
+A snapshot stores the condition of the exit that was taken.  That text is only compared with the
+conditions in the running script's source, and never evaluated itself.  Evaluating runs none of the
+script's code (``expressions.py``).
 """
 
 from __future__ import annotations
@@ -20,14 +25,16 @@ _RUNS_CODE = (ast.Call, ast.NamedExpr, ast.Await, ast.Yield, ast.YieldFrom)
 
 
 class Exit(NamedTuple):
-    """An exit from a loop that has only ``if`` statements around it.
+    """An exit from a loop, with the conditions of the ``if`` statements around it.
 
     Attributes:
-        test: the conditions of those statements, joined with ``and``.  None if they have a call,
-            or if a ``continue`` may skip them.
+        line: the line of the exit's statement.
+        test: the conditions, joined with ``and``.  None if evaluating them would run code, as a
+            call does, or if an earlier ``continue`` may skip them.
         names: the variables that the conditions read.
-        leaves_trace: whether the code after the loop can tell that this exit was taken, by a
-            variable that is set beside it, or by the loop's ``else`` clause.
+        is_break: whether the statement is a ``break``.
+        leaves_trace: whether the code after the loop can tell that this exit was taken, because the
+            exit's block also assigns something, or because the loop has an ``else`` clause.
     """
 
     line: int
@@ -43,7 +50,10 @@ class Exit(NamedTuple):
 
 
 def exit_taken(exits: LoopExits) -> Exit | None:
-    """The exit at which the loop is now."""
+    """Returns the exit on the line that the loop's frame is now running.
+
+    Returns None if that line has no exit under an ``if``, or the loop's source or frame is missing.
+    """
     frame = exits.frame()
     if exits.source is None or frame is None:
         return None
@@ -52,7 +62,11 @@ def exit_taken(exits: LoopExits) -> Exit | None:
 
 
 def exit_ahead(exits: LoopExits) -> Exit | None:
-    """An exit further down in the loop's body that is certain to be taken."""
+    """Returns the first exit below the loop's current line whose condition is already true.
+
+    The condition must read no variable that the rest of the body assigns, so that it stays true.
+    Returns None if there is no such exit, or if the loop's source or frame is missing.
+    """
     frame = exits.frame()
     if exits.source is None or frame is None:
         return None
@@ -69,17 +83,20 @@ def exit_ahead(exits: LoopExits) -> Exit | None:
 def still_holds(
     exits: LoopExits, condition: str, last_indices: Mapping[str, int], kept: Collection[str] = ()
 ) -> bool | None:
-    """Whether a restored run would have taken its exit with the script's present values too.
+    """Whether the condition on which the saved run left its loop is true in this launch too.
 
-    Call it before the first step.  The exit may be in an inner loop.
+    The condition is evaluated as of the saved run's last step, with the script's present values,
+    such as a raised ``max_steps``.  Call this after the restore and before the first step.  The
+    exit may be in an inner loop.
 
     Args:
         condition: the saved :attr:`Exit.condition`.
-        last_indices: the saved :func:`indices`.
+        last_indices: the loop's integer variables at that exit, from :func:`indices`.
         kept: the names of the variables that the restore has set.
 
     Returns:
-        None if that is unknown, as when the condition reads a value that only a step computes.
+        False also if the source no longer has this condition.  None if the answer is unknown, as
+        when the condition reads a value that only a step computes.
     """
     outer = exits.source
     frame = exits.frame()
@@ -99,12 +116,12 @@ def still_holds(
 
 
 def targets(exits: LoopExits) -> set[str]:
-    """The variables that the loop's ``for`` statement assigns."""
+    """Returns the names that the loop's ``for`` statement assigns; none if it has no source."""
     return set() if exits.source is None else assigned_variables([exits.source.target])
 
 
 def indices(exits: LoopExits) -> dict[str, int]:
-    """The present values of those :func:`targets` that are integers, such as the step."""
+    """Returns the ``for`` statement's variables that now hold an integer, such as the step."""
     frame = exits.frame()
     variables = {} if frame is None else visible_variables(frame)
     return {name: variables[name] for name in targets(exits) if type(variables.get(name)) is int}
@@ -130,7 +147,10 @@ def _exits_of(loop: ast.For) -> Iterator[Exit]:
 def _guarded_exits(
     block: list[ast.stmt], tests: list[ast.expr]
 ) -> Iterator[tuple[ast.stmt, list[ast.stmt], list[ast.expr]]]:
-    """Yields each exit under an ``if``, its block, and the conditions that lead to it."""
+    """Yields ``(statement, its block, conditions)`` for each exit in ``block`` under an ``if``.
+
+    ``tests`` are the conditions that lead to ``block`` itself.  Inner loops are not searched.
+    """
     for statement in block:
         if isinstance(statement, ast.If):
             yield from _guarded_exits(statement.body, [*tests, statement.test])

@@ -1,7 +1,9 @@
 """Computes an expression of the script from its live values, without running any of its code.
 
-It knows variables, attributes, items and operators on plain values (``plain_values.py``), and no
-calls.  ``eval`` would run the script's properties and operators.
+It supports variables, attributes, items, and operators on plain values such as numbers, strings and
+lists (``plain_values.py``).  For anything else, such as a call, the helpers raise
+``NeedsCodeError``.  ``eval`` is not used, because it would run the script's properties and
+operators.
 """
 
 from __future__ import annotations
@@ -55,10 +57,11 @@ _STEP_COUNTERS = ("step", "batch_index")
 
 
 class Evaluator:
-    """Evaluates conditions with the script's ``variables``.
+    """Evaluates conditions, given as syntax trees, with the script's ``variables``.
 
     Args:
-        steps_back: how many steps earlier than now the Session's counters are to be read.
+        steps_back: is subtracted from a Session's ``step`` and ``batch_index``, to evaluate a
+            condition as of that many steps ago.
     """
 
     def __init__(self, variables: Mapping[str, Any], steps_back: int = 0) -> None:
@@ -66,12 +69,13 @@ class Evaluator:
         self._steps_back = steps_back
 
     def holds(self, condition: ast.expr) -> bool | None:
-        """Whether the condition is true; None if only running code could tell."""
+        """Whether the condition is true; None if it needs the script's code or raises an error."""
         try:
             # A torch function mode may be the script's code.
             with torch._C.DisableTorchFunction():
                 return self._truth(condition)
-        except Exception:  # whatever the script would get, as for a variable that is not set yet
+        except Exception:
+            # The condition may raise any error, as it does for a variable that is not set yet.
             return None
 
     def _truth(self, node: ast.expr) -> bool:
@@ -137,7 +141,7 @@ class Evaluator:
         return result
 
     def _deciding_operand(self, node: ast.BoolOp) -> Any:
-        """The value of ``a or b`` where it is used as a value, as in ``step >= (limit or 100)``."""
+        """Returns the operand that an ``or`` or ``and`` gives, as in ``step >= (limit or 100)``."""
         for operand in node.values[:-1]:
             value = self._value(operand)
             if _is_true(value) == isinstance(node.op, ast.Or):
@@ -152,7 +156,11 @@ def _is_true(value: object) -> bool:
 
 
 def _operand(value: Any) -> Any:
-    """The value for an operator, which may look at everything in it."""
+    """Returns ``value`` as plain data for an operator; a config object becomes its contents.
+
+    An operator may reach everything inside the value, so this raises ``NeedsCodeError`` unless all
+    of it is plain data.
+    """
     data = config_data(value) if is_config(value) else value
     if not is_plain_data(data):
         raise NeedsCodeError("an operator")

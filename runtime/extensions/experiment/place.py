@@ -1,4 +1,8 @@
-"""A Session's or trainer's place in the program: the loops around it, and its output folder."""
+"""Finds the loops around a Session or trainer in the script, and the folder that it writes to.
+
+Both help to decide which saved run a launch continues.  For example, the loops' variables tell the
+trials of a sweep apart.  An ``Identity`` (``records.py``) stores them for one run.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,11 @@ _CHARACTERS_MAX = 60
 
 
 def loop_variables() -> dict[str, str]:
-    """The plain values of the ``for`` loops that the script is in, outermost first."""
+    """Returns the variables of the ``for`` loops that the script is now in, as text by name.
+
+    The outermost loop comes first.  The parameters of an Optuna trial count as such a variable too.
+    Values that :func:`_text` can't describe are left out, and a long text is cut and gets a hash.
+    """
     found: dict[str, str] = {}
     trial: object = None
     for frame in reversed(list(callers())):
@@ -66,7 +74,8 @@ def loop_variables() -> dict[str, str]:
         variables = local_variables(frame)
         module = global_variables(frame)
         values = {name: variables.get(name, module.get(name)) for name in loop_targets(frame)}
-        for name, value in variables.items():  # Optuna's loop is not the script's
+        # Optuna's loop is not in the script, so a trial's parameters stand for its variables.
+        for name, value in variables.items():
             kind = type(value)
             is_trial = module_of(kind).startswith("optuna.") and defines(kind, "suggest_int")
             if is_trial and value is not trial:
@@ -80,12 +89,19 @@ def loop_variables() -> dict[str, str]:
 
 
 def _is_launcher(frame: FrameType) -> bool:
-    """The fork server's main module is on a rank's stack too."""
+    """Whether the frame runs the launcher's code, such as the fork server's main module.
+
+    That module is on a rank's stack too, and its loops are not the script's.
+    """
     return str(global_variables(frame).get("__package__")).startswith("ftrain.launch")
 
 
 def _text(value: Any, depth: int) -> str:
-    """Returns ``value`` as text; empty if it may be large, or differ between processes."""
+    """Returns a number, string or path, or a small container of these, as text.
+
+    Returns "" for any other value, because it may be large, or differ between processes.  Time
+    stamps in strings are masked.  ``depth`` is the number of containers around ``value``.
+    """
     kind = type(value)
     if issubclass(kind, int | float | np.number):
         return _plain_str(value)
@@ -107,7 +123,11 @@ def _text(value: Any, depth: int) -> str:
 
 
 def _plain_str(value: Any) -> str:
-    """Returns ``str(value)``.  Where the script defines that, the built-in value's text or ""."""
+    """Returns ``str(value)``, without running a ``__str__`` or ``__repr__`` of the script.
+
+    If the script defines that method, a subclass of str, int or float gets the text of its built-in
+    value, and any other object gets "".
+    """
     kind = type(value)
     # The default __str__ calls __repr__.
     uses_repr = not any("__str__" in class_members(base) for base in classes(kind)[:-1])
@@ -121,7 +141,7 @@ def _plain_str(value: Any) -> str:
 
 
 def _first_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
-    """Yields a mapping's first items.  It does not call the methods of the script's own class."""
+    """Yields a mapping's first items, without calling a method that the script defines."""
     kind = type(mapping)
     width = _TEXT_BUDGET.width
     if runs_script_code(kind, "items", "__iter__", "__getitem__"):
@@ -150,9 +170,11 @@ def _trainer_attribute(owner: Any, name: str) -> Any:
 
 
 def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
-    """Give a Session's ``call`` the script's values that are named like ``out_dir``, as paths.
+    """Sets ``call.output`` and ``call.other_outputs`` from script values named like ``out_dir``.
 
-    They may be variables, or a few levels deep in its arguments and configurations.
+    It searches the script's variables, and a few levels into its arguments and configurations.
+    ``output`` gets the first path whose name ends in "dir" or "folder", or else the first of all.
+    ``other_outputs`` gets the rest.  With ``files=False``, only names with those endings count.
     """
     variables = [pair for frame in script_frames() for pair in visible_variables(frame).items()]
     found: dict[str, str] = {}
@@ -172,7 +194,11 @@ def _is_folder_name(name: str) -> bool:
 
 
 def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """The parts of a value that may hold settings, read without calling its properties."""
+    """Yields the dotted name and the value of each item or attribute of ``value``.
+
+    Only dicts, OmegaConf configs, namespaces, dataclasses and the script's own objects are opened,
+    since they may hold settings.  No property is called.  ``name`` is the name of ``value``.
+    """
     kind = type(value)
     if name.rpartition(".")[2].startswith("__"):
         return
@@ -198,7 +224,7 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_path(value: Any, path_class: type) -> bool:
-    """Whether it is a string, or a ``path_class`` whose text is not made by the script's code."""
+    """Whether ``value`` is a string, or a ``path_class`` whose text needs no code of the script."""
     kind = type(value)
     if issubclass(kind, str):
         return True
@@ -211,7 +237,7 @@ def _path_text(path: Any) -> str:
 
 
 def _absolute(value: Any) -> str:
-    """A path or URL in one spelling; empty for any other value."""
+    """Returns a path as an absolute path, and a URL as it is; "" for any other value."""
     path = _path_text(value) if _is_path(value, PurePath) else ""
     if not path:
         return ""
@@ -220,7 +246,12 @@ def _absolute(value: Any) -> str:
 
 
 def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> tuple[Folder, str]:
-    """How the output folder differs, also in words.  ``ids``: those of this job."""
+    """Compares the output paths of the ``saved`` run with those of this launch, ``now``.
+
+    Returns the greatest kind of difference among the paths, and a phrase about it for the user,
+    which is "" if nothing differs.  ``ids`` are the scheduler's ids for this job, which a path may
+    contain.
+    """
     changes = [(_main_change(saved, now, ids), saved.output, now.output)]
     for name, new in now.other_outputs.items():
         if old := saved.other_outputs.get(name):
@@ -236,7 +267,13 @@ def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> 
 
 
 def _main_change(saved: Identity, now: Identity, ids: Collection[str]) -> Folder:
-    """A folder stays the same if it is moved, or copied with the run directory."""
+    """Returns how ``now.output`` differs from ``saved.output``; ``SAME`` if either is unknown.
+
+    The paths are compared as absolute paths, relative to the run directory, and relative to the
+    working directory, and the smallest difference counts.  So a folder that was copied with the run
+    directory is the same.  A folder also counts as the same if it seems to have been moved: it has
+    its old name, and its old parent is gone.
+    """
     if not (saved.output and now.output):
         return Folder.SAME
     relative = _relative(saved.output, saved), _relative(now.output, now)
@@ -252,7 +289,10 @@ def _main_change(saved: Identity, now: Identity, ids: Collection[str]) -> Folder
 
 
 def _relative(path: str, identity: Identity) -> str:
-    """The path from the working directory, if that is known."""
+    """Returns ``path`` relative to the working directory that ``identity`` has recorded.
+
+    If none is recorded, or if ``path`` is a URL, it is returned unchanged.
+    """
     is_local = identity.directory and "://" not in path
     return os.path.relpath(path, identity.directory) if is_local else path
 

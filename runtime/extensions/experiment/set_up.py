@@ -1,4 +1,9 @@
-"""Describes what a script has set up for its Session or trainer, and what its loop reads."""
+"""Describes what a script has set up for its Session or trainer, and what its loop reads.
+
+The *set-up* is the models, optimizers, data loader and other objects as they are before training.
+A *description* is a dict with a short text for each setting's name, and a ``Description`` collects
+it.  It is saved with the run, so that a later launch can tell whether it is the same experiment.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +51,24 @@ from ftrain.runtime.state.user.kept import KEPT
 
 _UNNAMED = "a value that the loop no longer has"
 _NOT_OF_GROUP = ("params", "param_names", "initial_lr")
-_INFERRED = ("problem_type", "dtype", "torch_dtype")  # by a forward pass or a save, if left out
+# If a config leaves these out, a forward pass or a save fills them in.
+_INFERRED = ("problem_type", "dtype", "torch_dtype")
 _WRAPPERS = ("DistributedDataParallel", "FullyShardedDataParallel", "OptimizedModule")
-_NOT_SETTINGS = ("scaler", STAGE)  # among the registered objects
+# The registered objects with these names are not described.
+_NOT_SETTINGS = ("scaler", STAGE)
 
 
 def describe_set_up(
     run: RunState, call: TrainerCall, *, in_full: bool = True, released: bool = False
 ) -> dict[str, str]:
-    """Describe the set-up before any restore.
+    """Returns a description of the models, optimizers, data loader and the trainer's settings.
+
+    Call it before a restore changes any of them.
 
     Args:
-        in_full: False reads only what is quick to read, for a restart.
-        released: with the digests of version 0.5.0, to compare with a record that has those.
+        in_full: False describes only ``call.configuration`` and the Hugging Face configs.  These
+            are quick to read, which matters in a restart.
+        released: compute the code's digests as version 0.5.0 did, to compare with its records.
     """
     training, layers = run.training, _layers(run)
     registered = (*training.optimizers.values(), *training.objects.values())
@@ -75,7 +85,8 @@ def describe_set_up(
         _add_optimizers(found, run, is_trainer=bool(call.name))
         _add_layers(found, layers)
         found.reads_arrays = True
-        for name in callbacks:  # last, so that only their own code gets their name
+        # Callbacks come last, so that only their own code is prefixed with their name.
+        for name in callbacks:
             found.code_prefix = f"{name}: "
             found.add(name, call.parts[name])
         forget_sources()
@@ -83,7 +94,11 @@ def describe_set_up(
 
 
 def describe_models(run: RunState) -> dict[str, str]:
-    """The part of :func:`describe_set_up` that training may change, and a later trainer may see."""
+    """Returns a description of the models only: their Hugging Face configs and their layers.
+
+    This is the part of :func:`describe_set_up` that training may change, so that a later trainer of
+    the same models may find other values.
+    """
     found = Description(skipped=map(id, layers := _layers(run)), reads_code=False)
     _add_configs(found, layers)
     _add_layers(found, layers)
@@ -100,7 +115,10 @@ def libraries_of(run: RunState, call: TrainerCall) -> dict[str, str]:
 
 
 def has_stepped(run: RunState) -> bool:
-    """Whether the script has loaded the optimizer state of its own checkpoint."""
+    """Whether an optimizer already has state from an update.
+
+    Before training and any restore, this means that the script has loaded its own checkpoint.
+    """
     optimizers = run.training.optimizers.values()
     states = (first_state(one) for one in optimizers if hasattr(one, "state"))
     return any(state and state.get("step", 1) for state in states)
@@ -112,7 +130,7 @@ def _layers(run: RunState) -> list[torch.nn.Module]:
 
 
 def _add_configs(found: Description, layers: Iterable[torch.nn.Module]) -> None:
-    """Add the configurations of Hugging Face's models and adapters."""
+    """Adds the Hugging Face model configs and PEFT adapter configs of ``layers`` to ``found``."""
     seen: set[int] = set()
     found.shows_text = True
     for held in map(vars, layers):
@@ -141,7 +159,8 @@ def _add_config(found: Description, config: Any, prefix: str, seen: set[int]) ->
             _add_config(found, value, f"{prefix}{name}.", seen)
         elif name in _INFERRED and value is None:
             found.add_text(prefix + name, UNKNOWN)
-        else:  # a script may keep its own settings there, such as the weight of a loss
+        else:
+            # A script may keep its own settings in the config, such as the weight of a loss.
             found.add_all(prefix if name in declared else "config.", {name: value})
 
 
@@ -152,8 +171,13 @@ def _is_setting(name: str) -> bool:
 
 
 def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
-    """Add the modules' classes and plain attributes.  One name stands for all of a class."""
-    found.reads_arrays = False  # a layer's are caches, or follow from its settings
+    """Adds the class name and the plain attributes of each module in ``layers`` to ``found``.
+
+    An attribute is named by its class, as in ``Dropout.p``, so all layers of a class share one
+    entry.  Wrappers such as DDP, and ftrain's own modules, are left out.
+    """
+    # A layer's arrays are caches, or follow from its settings.
+    found.reads_arrays = False
     for layer in layers:
         kind = type(layer).__name__.removeprefix("FSDP")
         if kind in _WRAPPERS or module_of(type(layer)).startswith("ftrain."):
@@ -166,7 +190,12 @@ def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
 
 
 def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> None:
-    """A script that has loaded its own checkpoint has moved the rates and the other objects on."""
+    """Adds each optimizer's class and hyperparameters, and the registered objects, to ``found``.
+
+    Of a trainer's objects, only the learning rate schedulers are added.  If the script has loaded
+    its own checkpoint, the objects no longer have their initial values, and are marked as unknown.
+    So is the learning rate then, unless its group has an ``initial_lr``.
+    """
     training, is_loaded = run.training, has_stepped(run)
     for name, optimizer in training.optimizers.items():
         found.add_text(
@@ -192,17 +221,18 @@ def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> N
 
 
 def lines_of_callers() -> dict[int, int]:
-    """The line that each of the script's functions on the stack is at, by the id of its frame."""
+    """Returns the current line of each of the script's frames on the stack, by the frame's id."""
     return {id(frame): line_of(frame) for frame in script_frames()}
 
 
 class LoopValues:
-    """The code of the loop that is about to begin, and the values that it reads.
+    """Describes the code of the training loop that is about to begin, and the values it reads.
 
     Args:
-        set_up: the result of :func:`lines_of_callers` when the Session was created.
-        output: the script's folder.  Paths in it don't count.
-        released: see :func:`describe_set_up`.
+        set_up: the result of :func:`lines_of_callers` when the Session was created.  A loop around
+            those lines is not a training loop.
+        output: the script's output folder.  Paths inside it are not described.
+        released: compute the code's digests as version 0.5.0 did, to compare with its records.
     """
 
     def __init__(
@@ -223,11 +253,19 @@ class LoopValues:
         self._reads = found.reads
 
     def stored(self) -> dict[str, str]:
-        """The description for a record, which like the inventory has no variable's name."""
+        """Returns the description to save with the run, with a hash in place of each name.
+
+        So the saved record, like a snapshot's inventory, reveals no names of variables.
+        """
         return {_key(name): text for name, text in self._texts.items()}
 
     def differences(self, stored: Mapping[str, str], given: Circumstances) -> list[Difference]:
-        """Without those that reach only logs, or come from the clock, the host or the restore."""
+        """Returns how the loop's code and values differ from an earlier result of :meth:`stored`.
+
+        A difference is left out if the circumstances in ``given`` explain it, if the value reaches
+        only logs, or if it comes from the clock, the process or the restore.  The result is also
+        empty if ``stored`` describes another loop, or if no loop was found.
+        """
         names = {_key(name): name for name in self._texts}
         saved = {names[key]: text for key, text in stored.items() if key in names}
         for key, text in stored.items():
@@ -244,7 +282,11 @@ class LoopValues:
         return [one for one in found if one.name != _UNNAMED] or found
 
     def _matters(self, name: str) -> bool:
-        """Whether the value of this name belongs to the experiment."""
+        """Whether a change of the value called ``name`` makes this another experiment.
+
+        It does not if the value comes from the clock, the process or the restore, or if it can't
+        reach the training.  The first call analyses the script's source.
+        """
         if self._inputs is None:
             frames = script_frames()
             running = [running_loops(frame, self._set_up.get(id(frame), 0)) for frame in frames]
@@ -265,7 +307,10 @@ def _key(name: str) -> str:
 
 
 def _restored(run: RunState) -> Iterator[int]:
-    """The ids of the objects that a restore writes to, or that the set-up's description has."""
+    """Yields the ids of the objects to leave out of the loop's description.
+
+    A restore overwrites these objects, or :func:`describe_set_up` already describes them.
+    """
     training = run.training
     own = (*training.optimizers.values(), *training.objects.values(), run.data.data, run.user)
     held = (one for one in run.user.values() if not is_atom(one))
@@ -274,7 +319,10 @@ def _restored(run: RunState) -> Iterator[int]:
 
 
 def _variables(frame: FrameType) -> dict[str, Any]:
-    """The frame's variables, but for the kept ones and the Session."""
+    """Returns the variables that the frame sees, without ftrain's objects such as the Session.
+
+    The variables that ``ftrain.keep()`` saves are left out too.
+    """
     scopes = module_name(frame), local_scope(frame)
     return {
         name: value

@@ -1,4 +1,16 @@
-"""What the script's source says about its loop: what a step reads and sets, and what matters."""
+"""Finds in the script's source what a step reads and sets, and which values reach the training.
+
+The warnings about unsaved state use this.  It connects the source to the live values:
+
+- A ``Look`` holds the script's variables and its objects' attributes at one step boundary.
+- An ``Owner`` is an object whose attributes the ``Look`` holds.
+- A ``Key`` identifies a live value: a scope and a variable, or an owner's id and an attribute.
+- A ``Name`` identifies a variable or an attribute in the source (``program.py``).
+- ``Accesses`` are the names that a piece of code reads and writes (``liveness.py``).
+- A *level* is the ``Accesses`` of one iteration of a loop: first the step, then the loops around
+  it, such as the epoch.
+- A *hook* is a function that the loop does not call itself, so that a library may call it.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +76,11 @@ _SCANNED_MAX = 1 << 19
 
 
 class ScriptAnalysis:
-    """Analyses the loop that ``look`` was taken in; ``modules``: each source module's globals."""
+    """Answers questions about the source of the training loop in which ``look`` was taken.
+
+    Args:
+        modules: the globals of each module whose source is to be analysed, by the module's name.
+    """
 
     def __init__(self, look: Look, modules: Mapping[str, Mapping[str, Any]]) -> None:
         # The live values, and the source.
@@ -105,13 +121,16 @@ class ScriptAnalysis:
 
     @property
     def loops(self) -> list[ast.For | ast.While]:
-        """The script's loops around the step, innermost first; none under a trainer."""
+        """The syntax of the script's loops around the step, innermost first; [] with a trainer."""
         return [loop for loop, _ in self._loops]
 
     # ---- live values
 
     def name(self, key: Key) -> Name | None:
-        """The source's name for a variable or attribute; None if there is no source."""
+        """Returns the ``Name`` that the source has for the live variable or attribute ``key``.
+
+        Returns None if the source of its function, module or script class is not available.
+        """
         home, name = key
         program = self.program
         owner = self.look.owners.get(home)
@@ -128,13 +147,20 @@ class ScriptAnalysis:
         return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
 
     def family(self, owner: Owner) -> str:
-        """The :meth:`Program.family` of the owner's class."""
+        """Returns the name of the topmost base of the owner's class in the analysed source.
+
+        Classes with that base in common are treated as one (:meth:`Program.family`).  Returns "" if
+        the analysed source does not define the class.
+        """
         kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
         own = next(iter(own_classes(kind)), kind)
         return self.program.family(class_name(own).rpartition(".")[2])
 
     def is_only_logged(self, owner: Owner) -> bool:
-        """Whether no variable or attribute that leads to this object is used in training."""
+        """Whether training uses no variable or attribute through which the object is reached.
+
+        The answer is False for a class, a function, and an object that a restore sets.
+        """
         look = self.look
         pending = [owner]
         for current in pending:
@@ -150,13 +176,20 @@ class ScriptAnalysis:
         return True
 
     def may_be_timed(self, name: Name) -> bool:
-        """Whether a value depends on the clock, or on what other code calls a time."""
+        """Whether the value of ``name`` may depend on the time.
+
+        It does if it is computed from the clock, or from a value that is named like a time and that
+        the analysed source never assigns.
+        """
         sources = self.influence.sources_of(name)
         unbound = (source for source in sources if source not in self.program.bindings)
         return CLOCK in sources or any(names_time(variable) for _, variable in unbound)
 
     def may_use(self, held: HeldObject) -> bool:
-        """Whether training may use a layer's object: not if the script only logs with it."""
+        """Whether training may use ``held``, a library's object in an attribute of a model's layer.
+
+        The answer is False if the script uses that attribute for logging at most.
+        """
         key = id(held.layer), held.attribute
         return key not in self.look.values or self._is_used(key)
 
@@ -168,7 +201,10 @@ class ScriptAnalysis:
 
     @cached_property
     def _holders(self) -> dict[int, list[Key]]:
-        """For each owner's id, the values that are the owner, contain it, or are bound to it."""
+        """Maps each owner's id to the keys of the variables and attributes that refer to it.
+
+        Such a value is the owner itself, or a container, bound method or ``partial`` that holds it.
+        """
         holders: dict[int, list[Key]] = defaultdict(list)
         scanned = 0
         for key, value in self.look.values.items():
@@ -192,13 +228,15 @@ class ScriptAnalysis:
 
     @cached_property
     def callbacks(self) -> list[Accesses]:
-        """The accesses of each hook: a function that a library may call, but not the loop."""
+        """What each hook reads and writes, apart from constructors and methods for saving state."""
         return list(self._callbacks.values())
 
     def may_change(self, name: Name, *, from_elsewhere: bool) -> bool:
-        """Whether the loop or a hook changes it, as opposed to a function that the set-up calls.
+        """Whether the loop or a hook may change ``name`` during training.
 
-        ``from_elsewhere``: a function that this source never mentions may be called in training.
+        A function that only the code before the loop calls does not count.  With
+        ``from_elsewhere``, a plain function that the analysed source never calls counts too, since
+        other code may call it in training.
         """
         return any(name in level.touched for level in self.levels) or any(
             scope.name in self._passed
@@ -210,7 +248,7 @@ class ScriptAnalysis:
 
     @cached_property
     def _passed(self) -> set[str]:
-        """The names that are used other than in a call."""
+        """The names that the source uses without calling them, as for a function in an argument."""
         nodes = [node for scope in self.program.scopes for node in scope.nodes]
         calls = {id(node.func) for node in nodes if isinstance(node, ast.Call)}
         return {last_name(node) for node in nodes if id(node) not in calls}
@@ -226,7 +264,11 @@ class ScriptAnalysis:
         return {scope: self._of_callback(scope) for scope in others if scope.name not in ignored}
 
     def _of_callback(self, scope: Scope) -> Accesses:
-        """A hook's accesses.  Another call sets new locals, not those that a closure holds."""
+        """Returns what the hook ``scope`` reads and writes, without its own locals in ``touched``.
+
+        Each call has fresh locals, so it does not change those that a closure holds from an earlier
+        call.  A generator's locals do stay in ``touched``.
+        """
         seen = self._liveness.of_function(scope)
         if _yields(scope):
             # A generator's call goes on, and keeps its locals.
@@ -255,14 +297,20 @@ class ScriptAnalysis:
 
     @cached_property
     def inside_step(self) -> set[str]:
-        """The functions on the stack that the loop calls, whose variables last for one step."""
+        """The scope keys of the functions on the stack that were called from the training loop.
+
+        The local variables of these functions last for only one step.
+        """
         scopes = [place.scope for place in self.look.loops]
         first = scopes.index(self._loops[0][1].key) if self._loops else 0
         return {scope for scope in scopes[:first] if ":" in scope}
 
     @cached_property
     def ends_steps_itself(self) -> bool:
-        """Whether the loop calls ``end_step()``, so that more of its body may follow a snapshot."""
+        """Whether the source mentions ``end_step``, so that the loop may go on after a snapshot.
+
+        With ``Session.steps()``, in contrast, the whole body has run when a step ends.
+        """
         nodes = (node for scope in self.program.scopes for node in scope.nodes)
         return any(last_name(node) == "end_step" for node in nodes)
 
@@ -297,7 +345,11 @@ class ScriptAnalysis:
         return [step, epoch]
 
     def loop_counters(self) -> Iterator[Name]:
-        """``i`` of ``enumerate(session.steps())``, or of a ``range`` around ``begin_step()``."""
+        """Yields the training loop's counter if it affects training but starts over in a restart.
+
+        That is the ``i`` of ``enumerate(session.steps())``, or of a ``range`` around
+        ``begin_step()``, unless the call's arguments use a restored value such as ``session.step``.
+        """
         for loop, scope in self._loops[:1]:
             if isinstance(loop, ast.For) and isinstance(call := loop.iter, ast.Call):
                 name = last_name(call.func)
@@ -316,7 +368,12 @@ def is_code(owner: Owner) -> bool:
 
 
 def _library_uses(owner: Owner, attribute: str) -> bool:
-    """Whether the object is a library's, or has a library's class that mentions the attribute."""
+    """Whether a library's code may use this attribute of the owner.
+
+    That is assumed for any instance of a library's class, except a plain namespace.  For an
+    instance of the script's class, a base class from a library must define or mention the
+    attribute.
+    """
     own, *bases = classes(type(owner.value))
     if not is_scripts(module_of(own)):
         return not is_plain(owner.value)

@@ -1,7 +1,8 @@
 """Tells a library's bookkeeping, such as the table of a model card, from its training state.
 
 An attribute is bookkeeping if neither the script nor any code that a step may run mentions it, and
-if the hooks that run between steps only record it.  What can't be followed counts as used.
+if the hooks that run between steps only record it.  Code *mentions* an attribute if its name occurs
+there (``mentions.py``).  If the code can't be followed, the attribute counts as training state.
 """
 
 from __future__ import annotations
@@ -38,13 +39,21 @@ _WRITE_WEIGHTS = {"load_state_dict", "copy_"}
 
 
 class Bookkeeping:
-    """Answers for the loop of ``script``.  It does no work until it is asked about a library."""
+    """Decides which attributes of libraries' objects are bookkeeping in the loop of ``script``.
+
+    The analysis runs only once :meth:`covers` is asked about a library's class.
+    """
 
     def __init__(self, script: ScriptAnalysis) -> None:
         self._script = script
 
     def covers(self, kind: type, attribute: str) -> bool:
-        """Whether this attribute of an object of that class has no effect on training."""
+        """Whether ``attribute`` of an instance of ``kind`` is only a library's bookkeeping.
+
+        True means that it has no effect on training.  The answer is False in case of doubt, and if
+        neither ``kind`` nor a base is from a library other than the known frameworks, such as
+        torch.
+        """
         libraries = [base for base in own_classes(kind) if not is_scripts(module_of(base))]
         if not libraries or attribute in self._in_script:
             return False
@@ -64,7 +73,11 @@ class Bookkeeping:
 
     @cached_property
     def _mentions(self) -> tuple[set[str], Mentions]:
-        """The names that steps may use, and what the hooks between steps add to those."""
+        """The names mentioned by code that a step may run, and the ``Mentions`` that found them.
+
+        The ``Mentions`` has then also followed the hooks that run between steps, so its ``names``
+        include theirs.
+        """
         look = self._script.look
         holders = [owner.value for owner in look.owners.values()]
         holders += (held.value for held in look.held_objects.values())
@@ -84,7 +97,10 @@ class Bookkeeping:
         return in_steps, mentions
 
     def _is_only_recorded(self, attribute: str) -> bool:
-        """Whether the source of all that mentions it is known, and shows no effect."""
+        """Whether the attribute has no effect on training in the functions that mention it.
+
+        The answer is False if the source of one of those functions is not available.
+        """
         known, relevant = self._influence
         functions = self._mentions[1].functions
         users = (function for function in functions if attribute in names_in(function.__code__))
@@ -92,7 +108,11 @@ class Bookkeeping:
 
     @cached_property
     def _influence(self) -> tuple[set[str], set[str]]:
-        """The functions that training may run, and the attributes that have an effect in those."""
+        """The scope keys of the functions that steps and hooks may run, and a set of attributes.
+
+        The set has the names of the attributes that can influence training in those functions.
+        Functions without source are left out.
+        """
         functions = self._mentions[1].functions
         keys = set(map(own_scope, functions))
         program = Program(
@@ -115,7 +135,12 @@ def _names(node: ast.AST) -> Iterator[str]:
 
 
 def _hooks(kind: type) -> Iterator[str]:
-    """The methods that a framework may call during training, other than to evaluate or to save."""
+    """Yields the names of the methods of ``kind`` that a framework may call during training.
+
+    These begin with ``on_``, or override a framework's method.  Left out are the hooks for the
+    start of training, the methods that save or load state, and overrides whose names suggest work
+    outside of training, such as evaluation.
+    """
     own = own_classes(kind)
     inherited = {name for base in classes(kind) if base not in own for name in class_members(base)}
     for name in (name for base in own for name in class_members(base)):

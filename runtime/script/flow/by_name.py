@@ -21,7 +21,11 @@ def names_time(name: str) -> bool:
 
 
 class JudgeByName(Judge):
-    """Finds a call harmless if it looks so, because a false warning is worse than a missing one."""
+    """Tells ``Influence`` which calls affect the training, by guessing from their names.
+
+    A call that looks harmless is taken to be so, because a false warning is worse than a missing
+    one.
+    """
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -34,7 +38,11 @@ class JudgeByName(Judge):
         return name in Guesses.CALLS_WITHOUT_EFFECT or self._logs(function, scope)
 
     def has_effect(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether the call is a backward pass or a step, or a library's and named like training."""
+        """Whether the call seems to train, even if its result is only logged.
+
+        That holds for ``backward()``.  It also holds for ``step()``, and for a library's function
+        that is named like training, unless they belong to a logger, a file or a progress bar.
+        """
         name = last_name(call.func)
         if name == "backward":
             return True
@@ -57,7 +65,11 @@ class JudgeByName(Judge):
         return last_name(returned) == Guesses.CALLBACK_CONTROL
 
     def _logs(self, function: ast.expr, scope: Scope) -> bool:
-        """Whether it is a logging function, or a method of a logger, a file or a progress bar."""
+        """Whether the callee ``function`` seems to log, or to belong to a logger, file or bar.
+
+        It checks each part of the dotted name, and the calls whose results were assigned to that
+        part, such as ``open()`` or the constructor of a progress bar.
+        """
         for part in chain(function):
             values = self._program.values(part, scope)
             made_by = [last_name(value.func) for value in values if isinstance(value, ast.Call)]

@@ -1,7 +1,13 @@
 """Finds out whether a call only logs or saves, by what its callee resolves to.
 
-It runs none of the script's code, and imports nothing.  An expression resolves to all that it may
-stand for: to nothing if it is None, since no call on that can run.
+It runs none of the script's code, and imports nothing.  An expression *resolves* to its *meanings*,
+which are all the things that it may stand for: a library's object (``_Library``), a live object or
+a class's instance (``_Object``), or a function of the script (``_Function``).  ``_ANYTHING`` is the
+meaning of what can't be resolved.  None has no meaning, since no call on it can run.
+
+A *logger* or *saver* is a library's function in ``Rules.LOGGERS_AND_SAVERS``, such as ``print``, or
+a function of the script that does no more than call those.  A *binding* is a place in the source
+that gives a variable a value, such as an assignment, an import or a parameter.
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ _DEPTH_MAX = 12
 
 
 def may_train(nodes: Iterable[ast.AST]) -> bool:
-    """Whether these trees have a call whose name suggests training."""
+    """Whether these syntax trees have a call with a word like "train" or "step" in its name."""
     calls = (part for node in nodes for part in nodes_in(node) if isinstance(part, ast.Call))
     return any(words(last_name(call.func)) & Rules.CALLS_KEPT_IN_DIGEST for call in calls)
 
@@ -59,7 +65,11 @@ def optimizes(node: ast.AST) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Library:
-    """Something of a library, by its paths.  Without any, it may be anything."""
+    """A library's module, class, function or object, known only by dotted paths that lead to it.
+
+    An example is ``logging.getLogger().info``.  An instance has a path for each library class that
+    it derives from.  Without paths, the value is unknown and may be anything.
+    """
 
     paths: tuple[str, ...] = ()
 
@@ -69,7 +79,10 @@ class _Library:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Object:
-    """An instance of ``kind``.  The value is None if only the class is known."""
+    """An instance of ``kind``.  ``value`` is the live object, or None if only its class is known.
+
+    A class of the script is itself represented with ``kind=type``.
+    """
 
     kind: type
     value: Any = None
@@ -77,7 +90,7 @@ class _Object:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Function:
-    """A function of the script."""
+    """A function or lambda of the script: its syntax tree, and the resolver for its names."""
 
     node: Any
     names: Names
@@ -99,7 +112,7 @@ def _is_listed(path: str, table: Mapping[str, str]) -> bool:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Names:
-    """Resolves the names in a piece of the script's code."""
+    """Resolves the names in one function or module of the script, to judge what its calls do."""
 
     # Where the code is: its file, the globals of its module, and its function or module.
     file: File
@@ -117,27 +130,37 @@ class Names:
 
     @classmethod
     def of_frame(cls, frame: FrameType, scope: ast.AST, loops: tuple[ast.AST, ...]) -> Names:
-        """The names in the ``loops`` of a running function or module, whose syntax is ``scope``."""
+        """Returns a resolver for the training ``loops`` of a running frame, with its live values.
+
+        ``scope`` is the syntax tree of the frame's function or module.
+        """
         unset = dict.fromkeys(local_names(frame))
         file = file_of(frame.f_code.co_filename)
         return cls(file, frame.f_globals, scope, unset | local_variables(frame), loops=loops)
 
     @classmethod
     def of_function(cls, function: FunctionType, scope: ast.AST, owner: object = None) -> Names:
-        """The names of a function, whose syntax is ``scope``.  ``owner`` is a method's object."""
+        """Returns a resolver for the body of ``function``, with its globals and its closure.
+
+        ``scope`` is the function's syntax tree.  For a method, ``owner`` is its ``self``.
+        """
         file = file_of(function.__code__.co_filename)
         live = dict.fromkeys(function.__code__.co_freevars) | closure_of(function)
         known = None if owner is None else _Object(type(owner), owner)
         return cls(file, function.__globals__, scope, live, known)
 
     def only_logs(self, call: ast.Call) -> bool:
-        """Whether the call is of a logger or a saver, with arguments that change nothing."""
+        """Whether every possible callee is a logger or a saver, and no argument has an effect."""
         if not all(map(_is_logger, self._meanings(call.func))):
             return False
         return not any(map(self.has_effect, ast.iter_child_nodes(call)))
 
     def is_harmless(self, function: ast.expr) -> bool:
-        """Whether the expression stands for a logger or another harmless function, but no saver."""
+        """Whether all that ``function`` may stand for is a logger or is listed as harmless.
+
+        ``Rules.HARMLESS_CALLS`` lists functions such as ``barrier``.  A library's saver does not
+        count as a logger here.
+        """
         return all(map(_is_harmless, self._meanings(function)))
 
     def only_computes(self, function: ast.expr) -> bool:
@@ -161,7 +184,11 @@ class Names:
         return may_train([expression])
 
     def _calls_writer(self, call: ast.Call, seen: set[ast.AST]) -> bool:
-        """Whether it runs a function of the script that optimizes, or sets more than its locals."""
+        """Whether the call runs a function of the script that trains or changes non-local state.
+
+        Training means a backward pass or an optimizer's step.  The function's own calls are
+        followed too, and ``seen`` collects the functions that were already checked.
+        """
         for callee in self._meanings(call.func):
             # This is also where a search ends that has gone too deep.
             if callee == _ANYTHING:
@@ -177,7 +204,7 @@ class Names:
         return False
 
     def _is_silent(self, node: ast.AST) -> bool:
-        """Whether a part of a function does no more than log, and set local variables for that."""
+        """Whether this part of a function only logs or saves, or sets locals to do so."""
         if isinstance(node, ast.Expr):
             is_logged = isinstance(node.value, ast.Call) and self.only_logs(node.value)
             return is_logged or isinstance(node.value, ast.Constant)
@@ -200,7 +227,7 @@ class Names:
         return all(map(self._is_silent, ast.iter_child_nodes(node)))
 
     def _prepares(self, call: ast.Call) -> bool:
-        """Whether a call only makes a text, a path or a copy, as a logging function needs them."""
+        """Whether the call only makes a string, a path or a copy, as logging may need."""
         if isinstance(call.func, ast.Attribute) and call.func.attr in Rules.READING_METHODS:
             return True
         return self._is_from(call.func, Rules.PREPARING_PACKAGES)
@@ -241,7 +268,10 @@ class Names:
     # ---- variables
 
     def _variable(self, name: str, scope: ast.AST) -> Iterator[_Meaning]:
-        """A variable's value now, and those that it may still get."""
+        """Yields the meanings of the variable ``name``, as the code in ``scope`` sees it.
+
+        These come from its live value, if it has one, and from the bindings that may still run.
+        """
         file = self.file
         home = file.home_of(name, scope)
         bindings = [b for b in file.bindings[name] if file.home_of(name, file.scope_of(b)) is home]
@@ -256,7 +286,12 @@ class Names:
             yield from self._deeper()._bound(binding)
 
     def _pending(self, bindings: list[Any], home: ast.AST, *, is_unset: bool) -> list[Any]:
-        """The bindings in the code itself.  For an unset variable also all that may run later."""
+        """Returns the ``bindings`` of a live variable that may still give it another value.
+
+        These are the bindings inside the analysed loops or function.  If the variable is None or
+        not set (``is_unset``), so are all others that may run later.  ``home`` is the function or
+        module that the variable belongs to.
+        """
         line = self._running_line(home)
         pending = []
         for binding in bindings:
@@ -269,7 +304,7 @@ class Names:
         return pending
 
     def _running_line(self, scope: ast.AST) -> int:
-        """The line that a function or the module is at; 0 if it has ended."""
+        """Returns the current line of the function or module ``scope``; 0 if it is not running."""
         frame: FrameType | None = sys._getframe()
         while frame is not None:
             name = frame.f_code.co_name
@@ -279,7 +314,11 @@ class Names:
         return 0
 
     def _bound(self, target: Any) -> Iterator[_Meaning]:
-        """What an assignment, an import or another binding gives to its target."""
+        """Yields the meanings of the value that the binding ``target`` receives.
+
+        ``target`` is an assignment's or ``with`` statement's target, an imported name, a parameter
+        or a ``def``.  Any other binding yields ``_ANYTHING``.
+        """
         parent = self.file.parents[target]
         if isinstance(target, ast.FunctionDef):
             yield _Function(target, self)
@@ -336,7 +375,12 @@ class Names:
         yield from _followed(self._meanings(kind), "()")
 
     def _arguments(self, function: Any, parameter: ast.arg) -> list[ast.AST | None]:
-        """What each call passes, if all calls are in sight.  No other file calls the main one."""
+        """Returns the expression that each call of ``function`` passes for ``parameter``.
+
+        A call that omits it contributes the default.  Returns [] unless all calls are known.  For
+        that, the function must be in ``__main__``, which no other file is taken to call, and every
+        use of its name must be a direct call without ``*`` or ``**`` arguments.
+        """
         declared = function.args
         positional = [*declared.posonlyargs, *declared.args]
         defaults = dict(zip(positional[::-1], declared.defaults[::-1], strict=False))
@@ -402,7 +446,11 @@ class Names:
             yield from self._member(_Object(holder.value) if holder.kind is type else holder, name)
 
     def _member(self, holder: _Object, name: str) -> Iterator[_Meaning]:
-        """An object's method, or its attribute's value now and those that it may still get."""
+        """Yields the meanings of the method or attribute ``name`` of the object ``holder``.
+
+        These come from its live value, or from the script's assignments that may still set it.  A
+        member that a library's base class defines, or may set later, is yielded as a ``_Library``.
+        """
         inherited = _bases(holder.kind).then(f".{name}")
         definer = next((base for base in classes(holder.kind) if name in class_members(base)), None)
         held = {} if holder.value is None else attributes(holder.value)
@@ -427,7 +475,11 @@ class Names:
                 yield from names._bound(store)
 
     def _stores(self, holder: _Object, name: str) -> Iterator[tuple[Names, ast.Attribute]]:
-        """The assignments to this attribute, in this file and in those of the object's classes."""
+        """Yields each assignment that may set ``holder``'s attribute ``name``, with its resolver.
+
+        It searches this resolver's file, and the files of the script's classes of ``holder``.  An
+        assignment to ``self.name`` in an unrelated class is left out.
+        """
         own = [base for base in classes(holder.kind) if is_scripts(module_of(base))]
         members = (member for base in own for member in class_members(base).values())
         files = {self.file: self.module}
@@ -459,7 +511,11 @@ def _is_harmless(callee: _Meaning) -> bool:
 
 
 def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
-    """Whether a function with these nodes changes more than the containers that it has made."""
+    """Whether the function that consists of ``nodes`` may change state outside of itself.
+
+    It does if it has ``global`` or ``nonlocal``, assigns an attribute, or changes a container that
+    is not in a variable that it has assigned.
+    """
     assignments = (node for node in nodes if isinstance(node, ast.Assign))
     made = {last_name(target) for assignment in assignments for target in assignment.targets}
     for node in nodes:
@@ -476,7 +532,7 @@ def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
 
 
 def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
-    """What a call of these callees may return."""
+    """Yields the meanings of what a call of each of these callees may return."""
     for callee in callees:
         if isinstance(callee, _Object) and callee.kind is type:
             yield _Object(callee.value)
@@ -490,20 +546,27 @@ def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
 
 
 def _followed(meanings: Iterable[_Meaning], step: str) -> Iterator[_Library]:
-    """The paths after one more step, which is known only of a library's things."""
+    """Yields each meaning's library paths with ``step`` appended, such as ".name", "()" or "[]".
+
+    For an object, the paths are those of its library classes.  A function of the script has no
+    paths, so it yields ``_ANYTHING``.
+    """
     for meaning in meanings:
         known = _bases(meaning.kind) if isinstance(meaning, _Object) else meaning
         yield known.then(step) if isinstance(known, _Library) else _ANYTHING
 
 
 def _bases(kind: type) -> _Library:
-    """The libraries' classes among the class and its bases."""
+    """Returns a ``_Library`` with the path of each library class that ``kind`` is or derives from.
+
+    ``object`` is left out.
+    """
     known = (base for base in classes(kind)[:-1] if not is_scripts(module_of(base)))
     return _Library(tuple(f"{module_of(base)}.{class_name(base)}" for base in known))
 
 
 def _own_classes(kind: type) -> set[str]:
-    """The names of the script's classes among the class and its bases."""
+    """Returns the names of the script's classes that ``kind`` is or derives from."""
     own = (base for base in classes(kind) if is_scripts(module_of(base)))
     return {class_name(base).rpartition(".")[2] for base in own}
 

@@ -1,4 +1,9 @@
-"""The script's code without its logging: a digest of it, and the values that it reads."""
+"""Computes a digest of the script's code without its logging, and lists the values that it reads.
+
+A launch compares these with a saved run's, and an edit of the logging alone should not make it
+another experiment.  So *idle* statements are removed first: those that do nothing that training
+could see, such as a call that only logs or saves, or an ``if`` with only such calls in it.
+"""
 
 from __future__ import annotations
 
@@ -27,21 +32,27 @@ _BLOCKS = {"body", "orelse", "finalbody", "handlers", "cases"}
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A variable, and the attributes and constant keys that the code takes from it."""
+    """One read of a variable, with the attributes and string keys that follow it.
+
+    For ``cfg.optim["lr"]``, ``variable`` is "cfg", and ``steps`` is ``("optim", "lr")``.
+    """
 
     variable: str
     steps: tuple[str, ...] = ()
 
-    # Those of the steps that are written with a dot.
+    # The entries of `steps` that are written with a dot, and not as a key.
     attributes: tuple[str, ...] = ()
 
-    # Whether it is passed to a call that stands alone, and so is made for its effect.
+    # Whether the value is used in a call that is a statement, and so is made for its effect.
     is_passed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """Describes some statements.  The digest is empty if they only log."""
+    """The digest of a function or of loops without their logging, and the names that they use.
+
+    The digest is "" if nothing but logging was there.
+    """
 
     digest: str
 
@@ -64,17 +75,17 @@ class RunningLoops:
     scope: str
     names: Names
 
-    # The loops that the frame is in, and those together with its other loops over a Session.
+    # `current` has the loops that the frame is in.  `nodes` adds its other loops over a Session.
     current: tuple[AnyLoop, ...]
     nodes: tuple[AnyLoop, ...]
 
 
 def code_of(function: FunctionType, *, released: bool = False, owner: object = None) -> Code | None:
-    """The function's body; None if its source can't be read.
+    """Returns the digest and the reads of a function; None if its source can't be read.
 
     Args:
-        released: leave out what version 0.5.0 did, to compare with its records.
-        owner: a method's object, whose attributes may hold loggers.
+        released: recognize logging as version 0.5.0 did, to compare with its records.
+        owner: a method's ``self``, whose attributes may hold loggers.
     """
     nodes = definitions_of(function)
     if not nodes:
@@ -85,7 +96,12 @@ def code_of(function: FunctionType, *, released: bool = False, owner: object = N
 
 
 def running_loops(frame: FrameType, set_up_line: int) -> RunningLoops | None:
-    """The frame's outermost loops that are not around ``set_up_line``; None if it is in none."""
+    """Returns the training loop that the frame is in, with its other loops over a Session.
+
+    Training loops are the outermost loops that don't contain ``set_up_line``, the frame's line when
+    the Session was created.  So a sweep's loop around the set-up does not count.  Returns None if
+    the frame is in no training loop.
+    """
     tree = file_of(frame.f_code.co_filename).tree
     functions = [node for node in nodes_in(tree) if _is_function_at(node, frame)]
     scope = functions[-1] if functions else tree
@@ -99,7 +115,11 @@ def running_loops(frame: FrameType, set_up_line: int) -> RunningLoops | None:
 
 
 def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
-    """The code of the frame's :func:`running_loops`.  See :func:`code_of` for ``released``."""
+    """Returns the digest and the reads of the frame's training loops; None if it is in none.
+
+    :func:`running_loops` finds the loops, and explains ``set_up_line``.  With ``released``, logging
+    is recognized as version 0.5.0 did, to compare with its records.
+    """
     loops = running_loops(frame, set_up_line)
     if loops is None:
         return None
@@ -107,7 +127,7 @@ def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> C
 
 
 def forget_sources() -> None:
-    """Free the syntax trees."""
+    """Clears the caches of parsed source files and of their digests, to free the memory."""
     forget_files()
     _code.cache_clear()
 
@@ -133,7 +153,11 @@ def _is_over_session(loop: AnyLoop) -> bool:
 
 
 def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
-    """Describe the statements that do more than log; without ``names``, as version 0.5.0 did."""
+    """Removes the idle statements from ``nodes``, and returns the digest and reads of the rest.
+
+    ``names`` resolves the calls.  If it is None, logging is recognized by name, as in version
+    0.5.0.
+    """
     is_idle = cache(partial(_is_idle, names=names) if names else _was_idle)
     pruner = _Pruner(is_idle)
     kept = pruner.block(nodes)
@@ -146,7 +170,11 @@ def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
 
 
 def _is_idle(node: ast.stmt, names: Names) -> bool:
-    """Whether a statement, apart from those in its blocks, does nothing that training could see."""
+    """Whether a statement does nothing that training could see.
+
+    Of a compound statement such as ``if``, only the header is judged, and not the body.  An
+    assignment of a dict literal can be idle too; ``_Pruner`` checks whether the dict is read.
+    """
     if isinstance(node, ast.Expr):
         return isinstance(node.value, ast.Call) and names.only_logs(node.value)
     # Any other loop than one over a dict may use up an iterator.
@@ -161,7 +189,10 @@ def _is_idle(node: ast.stmt, names: Names) -> bool:
 
 
 def _was_idle(node: ast.stmt) -> bool:
-    """:func:`_is_idle` in version 0.5.0, which went by the words in a callee's name."""
+    """Whether version 0.5.0 took the statement for idle, going by the words in a callee's name.
+
+    This replaces :func:`_is_idle` for a comparison with that version's records.
+    """
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
         names = map(last_name, chain(node.value.func))
         logs = any(words(name) & Rules.RELEASED_LOGGING_CALLS for name in names)
@@ -199,7 +230,11 @@ def _code(nodes: tuple[ast.AST, ...], idle: frozenset[ast.AST]) -> Code:
 
 
 def _of_loss(nodes: Collection[ast.AST]) -> frozenset[str]:
-    """The names in the loss, and in the assignments that lead to it."""
+    """Returns the names of the variables, attributes and functions that the loss is computed from.
+
+    The loss is what a ``backward`` call uses, or what a method such as ``forward`` returns.  Its
+    variables are followed back through the assignments among ``nodes``.
+    """
     pending: list[ast.AST] = []
     sources: dict[str, list[ast.AST]] = {}
     for node in nodes:
@@ -224,7 +259,10 @@ def _is_stored(node: ast.Name | ast.Attribute | ast.Subscript) -> bool:
 
 
 def _changed_in_place(nodes: Iterable[ast.AST]) -> Iterator[Any]:
-    """The containers that are added to, such as a list of losses."""
+    """Yields the expression of each object that ``nodes`` change in place.
+
+    An example is ``losses`` in ``losses.append(x)`` or in ``losses[i] = x``.
+    """
     for node in nodes:
         if isinstance(node, ast.Subscript | ast.Attribute):
             # update() does not count: a scaler or an average has that method, and has settings.
@@ -249,7 +287,11 @@ def _reads(root: ast.AST) -> Iterator[Read]:
 
 
 def _read(node: ast.AST) -> Read | None:
-    """What ``a``, ``a.b``, ``a["b"]``, ``a.get("b")`` or ``getattr(a, "b")`` reads."""
+    """Returns the ``Read`` for a variable with any attributes and string keys after it, or None.
+
+    It recognizes ``a``, ``a.b``, ``a["b"]``, ``a.get("b")``, ``getattr(a, "b")`` and
+    ``os.getenv("b")``.
+    """
     if isinstance(node, ast.Name):
         return Read(node.id)
     if isinstance(node, ast.Attribute):
@@ -277,11 +319,16 @@ def _item(holder: ast.AST, key: ast.AST) -> Read | None:
 
 
 class _Pruner:
-    """Copies statements without docstrings, and without the idle ones that hold no others.
+    """Copies statements, and leaves out docstrings, ``pass`` and idle statements.
 
-    ``is_idle`` follows calls into other files, so it is asked only where its answer decides.  An
-    idle assignment is of a dict.  It was made to be saved, unless it is ``still_read``.  Without
-    that argument, all assignments stay.
+    A compound statement is left out only if nothing remains in its body.
+
+    Args:
+        is_idle: says whether a statement is idle.  It follows calls into other files, so it is
+            asked only where its answer decides.
+        still_read: the variables that the remaining code reads.  A dict that is assigned to another
+            variable was made only to be logged or saved, so that assignment is left out.  With
+            None, all assignments stay.
     """
 
     def __init__(
@@ -294,7 +341,10 @@ class _Pruner:
         self._still_read = still_read
 
     def block(self, nodes: Iterable[ast.AST]) -> list[Any]:
-        """What is left of these statements.  The copies share the originals' expressions."""
+        """Returns the statements that remain of ``nodes``, without changing the originals.
+
+        The copies share their expression nodes with the originals.
+        """
         return [kept for kept in map(self._pruned, nodes) if kept is not None]
 
     def _pruned(self, node: ast.AST) -> ast.AST | None:
@@ -323,6 +373,6 @@ class _Pruner:
 
 
 def _holds_statement(node: ast.AST) -> bool:
-    """Whether a block of the node, or of its ``except`` clauses, has a statement."""
+    """Whether any body of the node, including its ``else`` and ``except``, has a statement."""
     inside = (child for name in node._fields if name in _BLOCKS for child in getattr(node, name))
     return any(isinstance(child, ast.stmt) or _holds_statement(child) for child in inside)

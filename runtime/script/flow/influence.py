@@ -1,8 +1,13 @@
 """Finds the variables and attributes that can influence training, and not only prints and logs.
 
-Values flow through assignments, calls and conditions, in any order.  A flow counts once it reaches
-an effect: a call that is not harmless, a write into an object that the code has not created, or a
-result that a library receives.  The caller says which calls are harmless, with a :class:`Judge`.
+Values flow through assignments, calls and conditions, regardless of the statements' order.  A
+variable is *relevant* if its value reaches an *effect*: a call that is not harmless, a write into
+an object that the code has not created, or a result that a library receives.  The caller says which
+calls are harmless, with a :class:`Judge`.
+
+The *program* is the parsed source (``program.py``).  A ``Scope`` is one of its functions or
+modules, and a ``Name`` is a variable or an attribute in it, as a pair of its scope or class and its
+name.
 
 A method's writes to ``self`` don't make the variable that holds the object relevant.  So a meter
 that is only printed is told from another of its class that training reads.
@@ -45,34 +50,50 @@ _CREATORS = {
 
 
 class Judge:
-    """Says which calls can change the training.  This base class finds none harmless."""
+    """Tells :class:`Influence` which calls can change the training.
+
+    This base class gives the cautious answers: every call has an effect, and nothing only logs.
+    """
 
     def is_harmless(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether a call that is a statement of its own leaves the training as it is."""
+        """Whether a call whose result is unused leaves training unchanged; here always False."""
         return False
 
     def has_effect(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether a call changes the training, even if its result is only logged."""
+        """Whether a call changes training, even if its result is only logged; here always True."""
         return True
 
     def is_logging_function(self, name: str) -> bool:
-        """Whether the script's function of this name only logs, whatever its body shows."""
+        """Whether the script's function ``name`` counts as logging only; here always False.
+
+        A subclass may say so by the name, whatever the function's body does.
+        """
         return False
 
     def is_for_logs(self, changed: ast.AST) -> bool:
-        """Whether a library only logs what the script writes into this object."""
+        """Whether a library only logs what is written into ``changed``; here always False."""
         return False
 
     def is_handed_back(self, returned: ast.AST) -> bool:
-        """Whether a hook only returns what the library has given to it."""
+        """Whether ``returned`` is just what a library passed to this hook; here always False.
+
+        Returning such a value is not an effect.
+        """
         return False
 
 
 class Influence:
-    """The flows of a whole program.
+    """Builds the graph of which variables depend on which, for a whole program.
 
     Args:
-        instances: the names that hold objects of the program's own classes.
+        instances: the names of the variables and attributes that hold objects of the program's own
+            classes.
+
+    Attributes:
+        relevant: the names that can influence training.
+        timers: the names that are assigned a value computed from the clock.
+        of_process: the same for facts about the process, such as its count of restarts.
+        called: the functions that the program calls itself.
     """
 
     def __init__(self, program: Program, judge: Judge, instances: Collection[str] = ()) -> None:
@@ -112,11 +133,14 @@ class Influence:
         self.of_process = _reachable([_PROCESS], self._assigned)
 
     def is_used(self, name: Name) -> bool:
-        """Whether the object in a variable is relevant, under this name or an earlier one."""
+        """Whether ``name`` can influence training, or a variable that was assigned to it can.
+
+        After ``b = a``, both hold the same object, so ``b`` counts as used if ``a`` is relevant.
+        """
         return not self.relevant.isdisjoint({name, *self._aliases.get(name, ())})
 
     def sources_of(self, name: Name) -> set[Name]:
-        """The name and all that its value depends on, which may include :data:`CLOCK`."""
+        """Returns ``name`` and all names that its value depends on, possibly with :data:`CLOCK`."""
         return _reachable([name], self._sources, self._logger_sources)
 
     # ---- Statements.  `control` has the names that decide whether they run.
@@ -212,11 +236,20 @@ class Influence:
 
     @property
     def _receivers(self) -> Name:
-        """The objects whose methods lead to the current function."""
+        """The graph's node for the objects whose method calls lead to the function being analysed.
+
+        For ``meter.update()``, the node of ``update`` depends on ``meter``.
+        """
         return self._scope.key, "<self>"
 
     def _discarded(self, node: ast.expr, control: set[Name]) -> None:
-        """Add an expression whose value is not used, so that it is there for its effect."""
+        """Adds an expression whose value is unused to the graph, such as a call on its own line.
+
+        Such a call is made for its side effect.  A mutating method or a collective counts as a
+        write into its object or first argument.  Any other call is an effect, unless it is
+        harmless, runs a function of the program, or stands in a logging function.  ``control`` has
+        the names that decide whether the expression runs.
+        """
         read = self._reads(node, control) | control
         if not isinstance(node, ast.Call):
             return
@@ -234,7 +267,11 @@ class Influence:
     # ---- Expressions
 
     def _reads(self, node: ast.AST | None, control: set[Name]) -> set[Name]:
-        """The names that the value of ``node`` is computed from."""
+        """Returns the names that the value of the expression ``node`` is computed from.
+
+        It also adds the calls, ``:=`` assignments and yields inside the expression to the graph.
+        ``control`` has the names that decide whether the expression runs.
+        """
         if node is None or isinstance(node, ast.Constant):
             counts_restarts = getattr(node, "value", None) == "TORCHELASTIC_RESTART_COUNT"
             return {_PROCESS} if counts_restarts else set()
@@ -289,7 +326,12 @@ class Influence:
 
 
 def is_created(program: Program, node: ast.AST, scope: Scope) -> bool:
-    """Whether the program creates the object in ``node``, so that no library sees a write to it."""
+    """Whether the variable or attribute ``node`` holds an object that the program itself creates.
+
+    Examples are a literal, ``torch.zeros()`` and an instance of the program's own class.  No
+    library is taken to see a write to such an object.  All assignments to a variable must create
+    one, while for an attribute one assignment is enough.
+    """
 
     def creates(value: ast.expr | None) -> bool:
         if not isinstance(value, ast.Call):
@@ -305,7 +347,11 @@ def is_created(program: Program, node: ast.AST, scope: Scope) -> bool:
 def _pass(
     given: dict[int | str | None, set[Name]], callee: Scope, edges: dict[Name, set[Name]]
 ) -> None:
-    """Add the flows from a call's arguments, by position or keyword, to the callee's parameters."""
+    """Adds ``edges`` that make the callee's parameters depend on a call's arguments.
+
+    ``given`` has the names that each argument reads, by its position or keyword.  An argument that
+    matches no parameter flows into all of them.
+    """
     parameters = [name for name in callee.parameters if name not in ("self", "cls")]
     for place, read in given.items():
         if isinstance(place, int):
@@ -317,7 +363,7 @@ def _pass(
 
 
 def _passes_self(scope: Scope) -> bool:
-    """Whether a function uses ``self`` other than for an attribute."""
+    """Whether a function uses ``self`` as a value, as in ``f(self)``, not only in ``self.x``."""
     holders = [node.value for node in scope.nodes if isinstance(node, ast.Attribute)]
     return sum(map(is_self, scope.nodes)) > sum(map(is_self, holders))
 
