@@ -1,4 +1,4 @@
-"""Small questions about syntax trees: their nodes, and the names that those read and assign."""
+"""Helpers for ``ast`` trees: they list nodes, line ranges, and used or assigned names."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def nodes_in(root: ast.AST) -> list[ast.AST]:
 
 @cache
 def _child_fields(kind: type[ast.AST]) -> tuple[str, ...]:
+    """Returns the names of the fields of the node class ``kind`` that may hold child nodes."""
     if kind is ast.Constant:
         return ()
     return tuple(name for name in kind._fields if name not in _LEAF_FIELDS)
@@ -51,12 +52,12 @@ def has_line(node: ast.stmt, line: int) -> bool:
 
 
 def is_store(node: ast.AST) -> bool:
-    """Whether the node is a variable, an attribute or an item that is assigned."""
+    """Whether the node is the target of an assignment: a variable, an attribute or an item."""
     return isinstance(getattr(node, "ctx", None), ast.Store)
 
 
 def assignments_in(roots: Iterable[ast.AST]) -> list[ast.Name]:
-    """The places in these trees where a variable is assigned."""
+    """Returns each ``ast.Name`` node in the trees ``roots`` that assigns a variable."""
     nodes = (node for root in roots for node in nodes_in(root))
     return [node for node in nodes if isinstance(node, ast.Name) and is_store(node)]
 
@@ -72,7 +73,11 @@ def last_name(node: ast.AST | None) -> str:
 
 
 def chain(node: ast.AST) -> Iterator[ast.Name | ast.Attribute]:
-    """The named parts of an expression such as ``a.b[0].c()``, from the last to the first."""
+    """Yields the attribute and variable nodes of a dotted expression, from the last to the first.
+
+    For ``a.b[0].c()`` these are the nodes of ``c``, ``b`` and ``a``.  Subscripts and the arguments
+    of calls are skipped.
+    """
     while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
         if isinstance(node, ast.Attribute):
             yield node

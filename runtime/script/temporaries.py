@@ -19,7 +19,11 @@ _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
 
 def temporaries(frame: FrameType) -> set[str]:
-    """The temporaries of the ``for`` loop that ``frame`` is advancing; none without its source."""
+    """Returns the names of the temporaries of the ``for`` loop that ``frame`` is executing.
+
+    The frame must be waiting for the loop's next item.  The result includes the loop's own
+    variables.  It is empty if no such loop is found, as when the source is not available.
+    """
     tree = tree_of_frame(frame)
     loop = advancing_loop(frame, tree)
     if loop is None:
@@ -36,7 +40,11 @@ def temporaries(frame: FrameType) -> set[str]:
 
 
 def _read_first(body: Iterable[ast.stmt], assigned: set[str]) -> set[str]:
-    """The variables that ``body`` may read while they are not yet among the ``assigned``."""
+    """Returns the variables that the statements ``body`` may read before they assign them.
+
+    ``assigned`` names the variables that are already assigned when ``body`` begins.  An assignment
+    in a branch of an ``if`` counts only within that branch.
+    """
     names: set[str] = set()
     for statement in body:
         if isinstance(statement, ast.If):
@@ -51,7 +59,7 @@ def _read_first(body: Iterable[ast.stmt], assigned: set[str]) -> set[str]:
 
 
 def _read(root: ast.AST) -> set[str]:
-    """The variables that the code reads, also by ``+=`` and ``del``."""
+    """Returns the variables that ``root`` reads.  ``+=`` and ``del`` count as reads."""
     nodes = nodes_in(root)
     loaded = {node.id for node in nodes if isinstance(node, ast.Name) and not is_store(node)}
     updated = assigned_variables(node.target for node in nodes if isinstance(node, ast.AugAssign))

@@ -24,7 +24,7 @@ _Node = TypeVar("_Node")
 
 
 def id_of_value(node: tuple[str, Any]) -> int:
-    """Identifies the nodes of a walk that are pairs of a name and a value."""
+    """Returns the ``id`` of the value in a (name, value) pair, for ``Walk(identify=...)``."""
     return id(node[1])
 
 
@@ -79,7 +79,10 @@ class Walk(Generic[_Node]):
             yield node
 
     def add(self, children: Iterable[_Node]) -> None:
-        """Add children of the current node.  Those beyond the budget are not even read."""
+        """Queues ``children`` to be visited, one level below the node that was yielded last.
+
+        Children beyond the budget's ``depth`` or ``level_width`` are not taken from the iterable.
+        """
         depth = self.depth + 1
         if depth > self._left.depth:
             return
@@ -92,5 +95,5 @@ class Walk(Generic[_Node]):
             self._pending.extend(added)
 
     def go_no_deeper(self) -> None:
-        """Finish the current level, and visit nothing below it."""
+        """Limits the walk to the current depth: deeper nodes are skipped, even if queued."""
         self._left.depth = self.depth

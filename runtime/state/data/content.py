@@ -1,7 +1,10 @@
-"""A digest of all that datasets hold, by which a finished run notices that its data has changed.
+"""Hashes the content of datasets, so that relaunching a finished run can detect changed data.
 
-It depends on content, not on where or how that is stored.  No code of the user's runs.  What is
-left out is decided by sizes and names alone; if time runs out or a read fails, there is no digest.
+The digest covers arrays, tables, Python values and the files that the datasets name.  It depends on
+content, not on where or how that is stored.  None of the user's code runs.
+
+Some content is *left out*: it is not hashed, and the result describes it for the user.  Only sizes
+and names decide what is left out.  If time runs out or a read fails, there is no digest at all.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ from ftrain.runtime.script.guesses import Rules
 
 _BYTES_MAX = 10**9  # of arrays and text, of tables, and of files, each
 _VALUES_MAX = 500_000  # Python objects
-_NUMBERS_PER_VALUE = 16  # a list of numbers is read so much faster
+# A list of numbers is read quickly, so this many of them count as one Python object.
+_NUMBERS_PER_VALUE = 16
 _FILES_MAX = 20_000
 _PIECE_BYTES = 8 << 20
 _DEPTH_MAX = 32
@@ -50,7 +54,11 @@ class Content:
 
 
 def digest_content(datasets: Sequence[Any], budget_s: float = 3.0) -> Content:
-    """Digest the content of ``datasets``, giving up after ``budget_s``.  It never raises."""
+    """Returns the digest of the content of ``datasets``.  It never raises.
+
+    If reading fails or takes over ``budget_s`` seconds, the digest is "" and ``uncompared`` says
+    why.
+    """
     reader = _Reader(budget_s)
     try:
         for dataset in datasets:
@@ -64,11 +72,17 @@ def digest_content(datasets: Sequence[Any], budget_s: float = 3.0) -> Content:
 
 
 class _NoDigestError(Exception):
-    """What was read so far depends on the machine or on the layout.  The text is for the user."""
+    """Abandons the digest, because a partial one would depend on the machine or the storage layout.
+
+    The message tells the user what was not compared.
+    """
 
 
 class _Reader:
-    """Walks through datasets.  Files are read last, when their total size is known."""
+    """Walks through datasets and feeds their content into one hash.
+
+    Files are read last, when their total size is known.
+    """
 
     def __init__(self, budget_s: float) -> None:
         self._budget_s = budget_s
@@ -85,7 +99,11 @@ class _Reader:
         self._uncompared: dict[str, None] = {}
 
     def add(self, value: Any, name: str = "") -> None:
-        """Add any value.  ``name`` is that of the attribute that holds it."""
+        """Hashes ``value`` and, recursively, what it contains.
+
+        ``name`` is the attribute that holds the value, or "".  It helps to decide whether a string
+        is a path or a URL.
+        """
         kind = type(value)
         if kind in _NUMBERS:
             self._hash.update(_encoded(value))
@@ -102,7 +120,7 @@ class _Reader:
             self._ancestors.pop()
 
     def finish(self) -> Content:
-        """Read the files, and return the result."""
+        """Hashes the collected files, unless they exceed the limits, and returns the result."""
         size = sum(self._sizes.values())
         if len(self._sizes) > _FILES_MAX:
             self._leave_out(f"the dataset's files (more than {_FILES_MAX:,})")
@@ -112,7 +130,8 @@ class _Reader:
             digests = {path: self._read_file(path) for path in self._sizes}
             for file in self._files:
                 self._hash.update(digests[file] if isinstance(file, str) else file)
-        if self._has_read_folder:  # the names are taken to be relative to it
+        # File names that were not found are taken to be relative to a folder that was read.
+        if self._has_read_folder:
             self._uncompared.pop(_UNFOUND, None)
         return Content(self._hash.hexdigest(), " and ".join(list(self._uncompared)[:3]))
 
@@ -128,7 +147,11 @@ class _Reader:
         self._uncompared[what] = None
 
     def _afford(self, *, values: int = 0, size: int = 0) -> bool:
-        """Take a part from the limits, or else leave it out."""
+        """Charges ``values`` Python objects and ``size`` bytes to the limits, and returns True.
+
+        If either does not fit, it charges nothing, notes the content as left out, and returns
+        False.
+        """
         if values > self._values_left:
             self._leave_out("the dataset's Python objects (too many)")
         elif size > self._bytes_left:
@@ -258,7 +281,12 @@ class _Reader:
             self._leave_out(f"what the dataset's {library}.{kind.__name__} holds")
 
     def _fields(self, attributes: dict[str, Any], *, is_record: bool) -> None:
-        """Add an object's attributes.  In a record, such as one sample, all are content."""
+        """Hashes an object's attributes, except those that look like settings, caches or tools.
+
+        ``is_record`` says that the object is plain data, such as one sample.  All its attributes
+        then count as content, and only those named like a path get the checks of
+        :meth:`_text_field`.
+        """
         if issubclass(type(attributes.get("data")), np.ndarray | torch.Tensor):
             attributes.pop("root", None)  # torchvision's download folder, which datasets share
         if not self._afford(values=2 * len(attributes)):
@@ -277,7 +305,8 @@ class _Reader:
                     self.add(value)
             elif Rules.SETTINGS_ATTRIBUTE.search(name):
                 self._settings(value)
-            elif Rules.CACHE_ATTRIBUTE.search(name):  # it fills as samples are read
+            elif Rules.CACHE_ATTRIBUTE.search(name):
+                # A cache is not hashed, because it fills as samples are read.
                 if kind not in (dict, list) or value:
                     self._leave_out(f"the dataset's attribute {name}")
             elif not _is_tool(value, hasattr(kind, "__getitem__")):
@@ -285,8 +314,12 @@ class _Reader:
                 self.add(value, name)
 
     def _text_field(self, name: str, value: Any) -> None:
-        """Add an attribute that is a string or a path.  The run may create what it names, so only
-        the names, not the file system, decide whether that is read."""
+        """Hashes a string or path attribute, unless it seems to name a log, an output or a URL.
+
+        Attributes that describe the process, and paths that don't look like data, are skipped too.
+        Only the attribute's name and text decide this.  The file system does not, because the run
+        itself may create the file that the attribute names.
+        """
         is_string = issubclass(type(value), str)
         text = str.__str__(value) if is_string else PurePath.__str__(value)
         is_place = (
@@ -324,13 +357,17 @@ class _Reader:
             self.add(value.__arrow_array__())
         elif pandas.api.types.is_scalar(value):
             self._put(str(value))
-        elif len(value) > _BYTES_MAX // 8:  # converting it may copy it
+        elif len(value) > _BYTES_MAX // 8:
+            # Converting the values to a NumPy array may copy them.
             self._leave_out("the dataset's data frame (too long)")
         else:
             self._array(np.asarray(value), name)
 
     def _settings(self, settings: Any) -> None:
-        """Add the data that a script's settings name.  The others are compared with the program."""
+        """Hashes the entries of a configuration object that name data, such as a data path.
+
+        The other entries are skipped, because the comparison of the program covers them.
+        """
         is_dict = issubclass(type(settings), dict)
         entries = dict(dict.items(settings)) if is_dict else _attributes(settings)
         for name in sorted(name for name in entries if type(name) is str):
@@ -339,14 +376,19 @@ class _Reader:
                 self._text_field(name, value)
 
     def _table(self, table: Any, indices: Any) -> None:
-        """Add an Arrow table's rows, in the order of ``indices`` if there are any."""
+        """Hashes an Arrow table's rows, or those that ``indices`` selects if it is not None.
+
+        Raises ``_NoDigestError`` if the tables exceed the size limit.
+        """
         rows = len(table if indices is None else indices)
         self._sources += 1
         self._put(f"table {rows}")
         head = table.slice(0, 1000)
         row_bytes = max(1, head.nbytes // max(1, len(head)))
         self._table_bytes_left -= rows * row_bytes
-        if self._table_bytes_left < 0:  # the estimate depends on the layout, so no digest may
+        # The size estimate depends on the storage layout, so it must not decide what a digest
+        # covers.  Over the limit there is no digest at all.
+        if self._table_bytes_left < 0:
             size = _BYTES_MAX - self._table_bytes_left
             raise _NoDigestError(f"the dataset's rows (about {size / 1e9:.1f} GB)")
         columns = _Columns()
@@ -380,7 +422,11 @@ class _Reader:
             self._put(text)
 
     def _path(self, path: str, name: str) -> None:
-        """Add what ``path`` names, or the text itself if it names nothing."""
+        """Adds the file, folder or glob matches at ``path`` to the digest.
+
+        If nothing is found there, the text itself is hashed.  If that text looks like a path to
+        data, its files are also noted as left out.  ``name`` is the attribute that holds the path.
+        """
         self._check_time()
         place = os.path.expanduser(path) if path.startswith("~/") else path
         is_named_so = Rules.PLACE_ATTRIBUTE.search(name)
@@ -406,7 +452,11 @@ class _Reader:
             self._sizes[path] = os.path.getsize(path)
 
     def _folder(self, path: str) -> None:
-        """Add a folder's files, but not the working directory or what looks like output."""
+        """Adds the files in the folder ``path`` and its subfolders to the digest.
+
+        A folder that is or contains the working directory is left out, and so are subfolders that
+        are named like output.
+        """
         if PurePath(os.getcwd()).is_relative_to(os.path.realpath(path)):
             self._leave_out(f"the files in {path}")
             return
@@ -446,8 +496,12 @@ class _Reader:
 
 
 class _Columns:
-    """Hashes Arrow columns.  Values, lengths and nulls each have a stream of their own, so the
-    result does not depend on how the rows are divided into pieces."""
+    """Hashes the columns of an Arrow table, a group of rows at a time.
+
+    A column's values, lengths and nulls each have their own running hash in ``streams``, so the
+    result does not depend on how the rows are grouped.  For columns that refer to files, ``files``
+    collects the paths, or the digests of embedded files.
+    """
 
     def __init__(self) -> None:
         self.streams: dict[str, xxhash.xxh3_128] = defaultdict(xxhash.xxh3_128)
@@ -455,7 +509,7 @@ class _Columns:
         self._holds_paths: dict[str, bool] = {}
 
     def add(self, array: Any, key: str) -> None:
-        """Add the next rows of the column, or part of a column, that ``key`` names."""
+        """Hashes ``array``, the next rows of the column or nested field that ``key`` names."""
         arrow = sys.modules["pyarrow"]
         if isinstance(array, arrow.ExtensionArray):
             array = array.storage
@@ -514,7 +568,11 @@ class _Columns:
 
 
 def _row_groups(table: Any, indices: Any, rows: int) -> Iterator[Any]:
-    """Tables of ``rows`` rows in sample order; None in between, for a check of the time."""
+    """Yields the rows of ``table`` as smaller tables of at most ``rows`` rows each.
+
+    If ``indices`` is not None, it selects and orders the rows.  None is then also yielded while a
+    group is being gathered, so that the caller can check its deadline.
+    """
     if indices is None:
         yield from (table.slice(start, rows) for start in range(0, len(table), rows))
         return
@@ -534,7 +592,10 @@ def _row_groups(table: Any, indices: Any, rows: int) -> Iterator[Any]:
 
 
 def _pieces(array: Any) -> Iterator[Any]:
-    """The bytes of an array or tensor in row-major order, without a copy of more than a piece."""
+    """Yields the bytes of an array or tensor in row-major order, in pieces of about 8 MB at most.
+
+    Only one piece is copied at a time.
+    """
     if array.nbytes > _PIECE_BYTES and array.ndim:
         rows = _PIECE_BYTES * len(array) // array.nbytes
         for start in range(0, len(array), max(1, rows)):
@@ -569,11 +630,15 @@ def _is_tool(value: Any, is_dataset: bool) -> bool:
         f"{kind.__module__}.{kind.__name__}"
     ):
         return True
-    return callable(value) and not is_dataset and not hasattr(kind, "close")  # as a database has
+    # A callable with a ``close`` method may be a database connection, which holds data.
+    return callable(value) and not is_dataset and not hasattr(kind, "close")
 
 
 def _is_users(kind: type) -> bool:
-    """Whether a class is a plain record or the user's.  A library's object may be only a handle."""
+    """Whether ``kind`` is a dataclass, a ``SimpleNamespace``, or a class from the user's own code.
+
+    The attributes of such objects are hashed.  A library's object may be only a handle to its data.
+    """
     if kind is SimpleNamespace or dataclasses.is_dataclass(kind):
         return True
     file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""

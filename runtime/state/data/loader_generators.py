@@ -11,7 +11,10 @@ from ftrain.runtime.state.random_state import mix
 
 
 class LoaderGenerators:
-    """The ``generator`` attributes of a loader and its samplers, and the seeds that they had."""
+    """Replaces and restores the ``generator`` attributes of a loader and its samplers.
+
+    It remembers the script's own generators and their initial seeds.
+    """
 
     def __init__(self, loader: Any, samplers: Sequence[Any]) -> None:
         self._loader = loader
@@ -31,7 +34,11 @@ class LoaderGenerators:
         self.seeds = self.set_up_seeds
 
     def seed_epoch(self, seed: int, epoch: int) -> None:
-        """Replaces the generators by new ones that depend only on the seeds and ``epoch``."""
+        """Gives the loader and each sampler a new generator that is seeded for ``epoch``.
+
+        A sampler that had its own generator derives the new seed from that generator's seed.  The
+        loader and the other samplers derive it from ``seed`` and the loader's original seed.
+        """
         loader_seeds = [seed, self.seeds[0] or 0]
         for (owner, _), own_seed in zip(self._originals, self.seeds, strict=True):
             if owner is self._loader:

@@ -1,7 +1,10 @@
-"""The position in a map-style DataLoader.
+"""Tracks and restores the position in a map-style DataLoader: its epoch and consumed batches.
 
-A resume replays only the loader's sampler, so no skipped sample is loaded.  If the sampler's order
-is known, the epoch can also be sharded over replica groups.
+A resume replays only the loader's sampler, so no skipped sample is loaded.  The sampler's order is
+*known* if ftrain can compute it, as for torch's sequential and distributed samplers, and its random
+sampler without replacement.  Replica groups can then share one epoch, which is *dealt* (sharded)
+over them.  If they don't all train in every step, a *turn* says which samples a group gets in a
+step, if any.
 """
 
 from __future__ import annotations
@@ -32,7 +35,12 @@ from ftrain.runtime.state.random_state import mix
 
 
 def follows_its_sampler(data: Any) -> bool:
-    """Returns whether ``data`` is a loader whose position is that of its sampler."""
+    """Returns whether ``data`` is a map-style loader that can be resumed from its sampler alone.
+
+    It is False for a subclass that yields the batches itself, and for a loader with its own
+    ``state_dict``.  torchdata's loader does qualify, unless it has a loaded state pending or a
+    stateful dataset in workers.
+    """
     if not isinstance(data, DataLoader) or isinstance(data.dataset, IterableDataset):
         return False
     loader: Any = data
@@ -81,7 +89,10 @@ class LoaderPosition(DataPosition):
     # ---- drawing batches
 
     def next_in_epoch(self) -> Any:
-        """Returns the next batch of the epoch, or None in a turn that this replica group skips."""
+        """Returns the next batch of the epoch, and raises StopIteration at the epoch's end.
+
+        In a turn that this replica group skips, it advances the position and returns None.
+        """
         turns = self._turns
         if turns is None:
             return super().next_in_epoch()
@@ -110,7 +121,10 @@ class LoaderPosition(DataPosition):
         return batch
 
     def next_epoch(self) -> None:
-        """See :meth:`DataPosition.next_epoch`."""
+        """Goes to the start of the next epoch, and skips what is left of this one.
+
+        If the epoch was sharded over replica groups, its final state is not kept for a replay.
+        """
         super().next_epoch()
         # An epoch that is sharded over replica groups follows from the seeds alone.
         if self.resharder.seat is not None:
@@ -118,11 +132,14 @@ class LoaderPosition(DataPosition):
 
     @property
     def outlives_error(self) -> bool:
-        """See :attr:`DataPosition.outlives_error`."""
+        """Always True: a map-style loader can go on after a batch has failed to load."""
         return True
 
     def pass_failed_batch(self) -> bool:
-        """Counts the batch whose loading has just raised; returns False if the sampler raised."""
+        """Counts the batch whose loading has just raised as consumed, and returns True.
+
+        Returns False, and counts nothing, if there is no iterator or the sampler itself raised.
+        """
         if self._iterator is None or self.index not in self._sampler.digests:
             return False
         self._note_order()
@@ -135,7 +152,10 @@ class LoaderPosition(DataPosition):
         return batch
 
     def _note_order(self) -> None:
-        """Records the epoch's order, which torch's samplers decide only at the first draw."""
+        """Stores the sampler's order in the stretch, if this is the epoch's first batch.
+
+        torch's samplers decide their order only at the first draw.
+        """
         if not self.index and self._sampler.drawn_order is not None:
             resharder = self.resharder
             resharder.stretch = replace(resharder.stretch, order=self._sampler.drawn_order)
@@ -143,7 +163,10 @@ class LoaderPosition(DataPosition):
     # ---- how far the epoch has come, and what kind of data it is
 
     def ledger(self) -> dict[str, Any]:
-        """Returns the epoch and index of the newest batch, and a digest of its sample indices."""
+        """Returns the epoch and index of the newest batch, and a digest of its sample indices.
+
+        The digest is returned only once.  It is "" afterwards, or if this rank drew no batch.
+        """
         ledger = super().ledger()
         ledger["digest"] = self._sampler.digests.pop(self.index - 1, "")
         return ledger
@@ -152,17 +175,24 @@ class LoaderPosition(DataPosition):
         return 0 if self._turns else self._sampler.known_length()
 
     def group_batch(self) -> int:
-        """See :meth:`DataPosition.group_batch`."""
+        """Returns how many samples this replica group draws when each rank draws one batch.
+
+        Ranks that read the same shard, as with tensor parallelism, count once.
+        """
         return self._sampler.batch_size * min(self.resharder.group_shards, self._world_size)
 
     def global_batch(self, groups: int) -> int:
-        """Returns the samples of a step.  A DistributedSampler's shards replace ``groups``."""
+        """Returns the batch size times the number of data-parallel shards.
+
+        That number is a DistributedSampler's ``num_replicas`` if it is above 1, and else
+        ``groups``.  It is capped at the world size.
+        """
         shards = self._sampler.seat[0] if self._sampler.seat else 1
         return self._sampler.batch_size * min(shards if shards > 1 else groups, self._world_size)
 
     @property
     def rewindable(self) -> bool:
-        """See :attr:`DataPosition.rewindable`."""
+        """Always True: :meth:`load` can go back to an earlier batch by replaying the sampler."""
         return True
 
     # ---- saving and loading
@@ -172,14 +202,23 @@ class LoaderPosition(DataPosition):
         return {**super().state(), "user_seeds": self._generators.seeds}
 
     def load(self, state: dict[str, Any]) -> None:
-        """See :meth:`DataPosition.load`."""
+        """Goes to the saved position ``state``, and reshards its epoch if the layout has changed.
+
+        If the same rank saved it at the same world size, later epochs use the saved seeds of the
+        loader's and samplers' generators.
+        """
         seeds = state.get("user_seeds", ())
         if len(seeds) == len(self._generators.seeds) and state.get("place") == self._place:
             self._generators.seeds = seeds
         super().load(state)
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """See :meth:`DataPosition.regroup`."""
+        """Gives the loaded generators that ``seeds`` names their new seeds, after a resize.
+
+        The loader and its samplers go back to the seeds that the script set in this process.  If
+        this rank shuffles for itself with a RandomSampler, the loaded epoch's order follows the new
+        seed too.
+        """
         super().regroup(seeds)
         self._generators.seeds = self._generators.set_up_seeds
         resharder = self.resharder
@@ -228,7 +267,7 @@ class LoaderPosition(DataPosition):
         prefetched = loader.num_workers * (loader.prefetch_factor or 0)
 
         def entries() -> Iterator[Any]:
-            """Returns what the loader's sampler would yield from the position on."""
+            """Returns an iterator of each batch's sample indices, from the position on."""
             if self._turns is not None:
                 return map(sampler.entry, self._turns.batches())
             if resharder.remainder is not None:
@@ -253,7 +292,10 @@ class LoaderPosition(DataPosition):
             return self._iterate(lambda: replayed_entries)
 
     def _repeat_old_start(self, saved: dict[str, Any]) -> None:
-        """Brings the sampler and the stretch to the order that version 0.1.0 trained on."""
+        """Repeats the unused shuffle that ftrain 0.1.0 drew when it started the loader's workers.
+
+        If the saved order is that shuffle, the stretch gets the next one, which 0.1.0 trained on.
+        """
         resharder = self.resharder
         stretch = resharder.stretch
         if draw_unused_order(self.loader, self._sampler, stretch.order, saved, self.epoch):
@@ -299,7 +341,10 @@ class LoaderPosition(DataPosition):
     # ---- replica groups
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
-        """See :meth:`DataPosition.join_group`."""
+        """Sets this rank's replica group, and whether epochs may be sharded over the groups.
+
+        They may if ``shard`` is True and the script's sampler does not already shard over them.
+        """
         self._replica_group = group
         # A DistributedSampler for more ranks than the group has shards over the groups itself.
         self._may_deal = shard and self.resharder.group_shards <= self._world_size
@@ -312,16 +357,28 @@ class LoaderPosition(DataPosition):
 
     @property
     def shard(self) -> int:
-        """See :attr:`DataPosition.shard`."""
+        """The data shard that this rank reads within its replica group.
+
+        It is the sampler's own rank if the sampler's order is known, and else this process's rank.
+        """
         return self.resharder.group_shard
 
     @property
     def dealt(self) -> bool:
-        """See :attr:`DataPosition.dealt`."""
+        """Whether epochs are sharded over the replica groups.
+
+        That needs a sampler whose order is known, and :meth:`join_group` must not have ruled it
+        out.
+        """
         return self._sampler.seat is not None and self._may_deal
 
     def terms(self) -> dict[str, int]:
-        """See :meth:`DataPosition.terms`."""
+        """Returns the settings that must match in all replica groups to shard an epoch over them.
+
+        These are the batch size, the dataset's length and a shuffling DistributedSampler's seed,
+        each keyed by a description for the user.  The result is {} if epochs are not sharded over
+        the groups.
+        """
         if not self.dealt:
             return {}
         samples = len(self.loader.dataset)  # type: ignore[arg-type]
@@ -333,17 +390,31 @@ class LoaderPosition(DataPosition):
         return terms
 
     def deal(self, groups: int, group: int, quota: int) -> None:
-        """See :meth:`DataPosition.deal`."""
+        """Shards the rest of the epoch over ``groups`` replica groups; this one is ``group``.
+
+        ``quota`` is the number of batches that all groups take together in a round, in which each
+        may draw more than once.  Nothing changes unless :attr:`dealt` is True.
+        """
         shards = self.resharder.group_shards
         self._reseat((groups * shards, group * shards + self.resharder.group_shard, quota * shards))
 
     def deal_samples(self, batches: Sequence[int], group: int) -> None:
-        """See :meth:`DataPosition.deal_samples`."""
+        """Shards the rest of the epoch over replica groups whose batch sizes may differ.
+
+        ``batches`` has each group's samples per draw, and ``group`` is this group's index in it.
+        Nothing changes unless :attr:`dealt` is True.
+        """
         first_sample = sum(batches[:group]) + self.resharder.group_shard * self._sampler.batch_size
         self._reseat((sum(batches), first_sample, sum(batches)), by_sample=True)
 
     def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
-        """Reshards the epoch if ``seat`` is new, and has the next draw create a new iterator."""
+        """Reshards the rest of the epoch for ``seat``, and has the next draw create a new iterator.
+
+        ``seat`` is the number of shards in all replica groups, this rank's shard, and the batches
+        that all shards take in a round.  With ``by_sample``, all three count samples.  Nothing
+        happens if ``seat`` is unchanged, if the groups draw by turns, or if the epoch can't be
+        sharded over them.
+        """
         if seat == self.resharder.seat or self._turns or not self.dealt:
             return
         if self._old_epoch and self._old_epoch.uses_own_state:
@@ -352,14 +423,23 @@ class LoaderPosition(DataPosition):
         self._iterator = None
 
     def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
-        """See :meth:`DataPosition.deal_turns`."""
+        """Makes this replica group draw by turns from now on.  Call :meth:`deal_samples` first.
+
+        ``upcoming()`` yields the current turn and then the expected ones.  Only the first call has
+        an effect, and only if :attr:`dealt` is True.
+        """
         if self.dealt and self._turns is None:
             size = self._sampler.batch_size
             self._turns = Turns(upcoming, self.shard * size, size, self._sampler.drops_last)
             self._iterator = None
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
-        """See :meth:`DataPosition.give_back`."""
+        """Requeues batches that were not trained on, so that they are drawn again in this epoch.
+
+        ``drawn`` has a pair for each batch: the replica group that drew it, and how many batches
+        ago (0 is the newest).  Returns False if they can't be requeued, as when the epoch is not
+        sharded over the groups.
+        """
         if not self.dealt or (self._old_epoch and self._old_epoch.uses_own_state):
             return False
         requeued = self.resharder.give_back(drawn, self.index)
@@ -368,17 +448,28 @@ class LoaderPosition(DataPosition):
         return requeued
 
     def order_seed(self) -> int:
-        """See :meth:`DataPosition.order_seed`."""
+        """Returns a shuffle seed for :meth:`share_order`, taken from the script's own seeds.
+
+        It is the first that exists of the innermost sampler's ``seed``, the seeds of the samplers'
+        and the loader's generators, and the position's seed.
+        """
         sampler_seed = getattr(self._sampler.chain[-1], "seed", None)
         seeds = [sampler_seed, *reversed(self._generators.seeds)]
         return next((seed for seed in seeds if isinstance(seed, int)), self.seed) % 2**63
 
     def share_order(self, seed: int) -> None:
-        """See :meth:`DataPosition.share_order`."""
+        """Makes a shuffling sampler's epochs use the order of a DistributedSampler with ``seed``.
+
+        All replica groups then agree on the order.  It has no effect unless :attr:`dealt` is True.
+        """
         self.resharder.order_seed = seed if self.dealt else None
 
     def order_terms(self) -> dict[str, object]:
-        """See :meth:`DataPosition.order_terms`."""
+        """Returns the settings that must match in all replica groups for :meth:`share_order`.
+
+        These are the number of samples, ``shuffle`` and ``drop_last``, each keyed by a description
+        for the user.  The result is {} if epochs are not sharded over the groups.
+        """
         order = self._sampler.fresh().order if self.dealt else None
         if order is None:
             return {}

@@ -1,4 +1,9 @@
-"""Reshards the epoch of a map-style DataLoader, after a resize or over replica groups."""
+"""Reshards the epoch of a map-style DataLoader, after a resize or over replica groups.
+
+``resharding.py`` has the base class.  The *layout* of an epoch is its number of ranks and its batch
+size.  The sampler's order is *known* if ftrain can compute it, as for torch's sequential and
+distributed samplers, and its random sampler without replacement.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,10 @@ from ftrain.runtime.state.data.workers import Workers
 
 
 class LoaderResharder(Resharder):
-    """The resharder for a map-style DataLoader.  It is exact if the sampler's order is known."""
+    """The resharder for a map-style DataLoader.
+
+    If the sampler's order is known, a resharded epoch continues at exactly the next sample.
+    """
 
     def __init__(
         self,
@@ -57,7 +65,7 @@ class LoaderResharder(Resharder):
         return replace(fresh, order=replace(fresh.order, shuffle=self.order_seed + epoch))
 
     def consumed(self, index: int) -> int:
-        """See :meth:`Resharder.consumed`."""
+        """Returns how many samples of the epoch all ranks have consumed at batch ``index``."""
         return self.sampler.consumed(self.stretch, index)
 
     def _reshard(self, progress: Progress) -> Stretch:
@@ -75,10 +83,11 @@ class LoaderResharder(Resharder):
     def reseat(
         self, seat: tuple[int, int, int], epoch: int, index: int, *, by_sample: bool
     ) -> None:
-        """Shards ``epoch`` anew from batch ``index`` on.
+        """Shards the rest of ``epoch``, from batch ``index`` on, over all replica groups.
 
-        ``seat`` holds the number of shards in all replica groups, this rank's shard, and the
-        batches that all shards take in a round.  With ``by_sample``, all three count samples.
+        ``seat`` holds the number of shards in all replica groups, this rank's shard, and the number
+        of batches in a round.  A round is one or more draws by each shard, which together take that
+        many batches.  With ``by_sample``, all three count samples, because batch sizes may differ.
         """
         consumed = self.consumed(index)
         self.seat = seat
@@ -89,9 +98,11 @@ class LoaderResharder(Resharder):
             self.stretch = self._reshard(Progress(self.stretch, epoch, index, consumed))
 
     def give_back(self, drawn: Sequence[tuple[int, int]], index: int) -> bool:
-        """Puts batches back into the epoch at ``index``, and returns False if they are unknown.
+        """Requeues batches that were not trained on, to be drawn again from batch ``index`` on.
 
-        ``drawn`` tells for each batch which group drew it, and how many batches before the newest.
+        ``drawn`` has a pair for each batch: the replica group that drew it, and how many batches
+        ago (0 is the newest).  Returns False, and changes nothing, if the sampler's order is
+        unknown.
         """
         shards = self.group_shards
         by_shard = [
@@ -105,7 +116,10 @@ class LoaderResharder(Resharder):
 
     @property
     def shard_source(self) -> Any:
-        """See :attr:`Resharder.shard_source`."""
+        """The dataset, or a SubsetRandomSampler's indices, that the script may have split by rank.
+
+        It is None if the sampler itself shards the dataset over several ranks.
+        """
         sampler_shards = self.sampler.seat is not None and self.group_shards == self._group_ranks
         if sampler_shards and self._group_ranks > 1:
             return None
@@ -113,21 +127,31 @@ class LoaderResharder(Resharder):
         return source.indices if isinstance(source, SubsetRandomSampler) else self._data.dataset
 
     def has_local_order(self, layout: Stretch) -> bool:
-        """See :meth:`Resharder.has_local_order`."""
+        """Returns whether this rank reads all of its :attr:`shard_source` in a known order.
+
+        ``layout`` is the stretch of a whole epoch.
+        """
         if layout.order is None or layout.world != 1:
             return False
         return layout.order.length == length_of(self.shard_source)
 
     def can_reread(self, layout: Stretch) -> bool:
-        """See :meth:`Resharder.can_reread`."""
+        """Returns whether the order in the stretch ``layout`` is unknown, but can be drawn again.
+
+        For that, each new iterator must begin at the epoch's start.
+        """
         return layout.order is None and self._parts.can_reread()
 
     def loader_of_unknown_order(self) -> Any:
-        """See :meth:`Resharder.loader_of_unknown_order`."""
+        """Returns the loader if its sampler's order is unknown, and else None."""
         return self._data if self.sampler.seat is None else None
 
     def reader(self, before: Stretch) -> Reader:
-        """See :meth:`Resharder.reader`."""
+        """Returns a ``Reader`` of this rank's sample indices in the epoch, which loads no samples.
+
+        It groups the indices into batches of the size in ``before``, the stretch before a resize.
+        If the sampler can only yield whole batches, the reader yields those.
+        """
         sampler = self.sampler
         source = sampler.source
         if source is None:

@@ -1,6 +1,7 @@
-"""Finishes an epoch that version 0.1.0 began, in the order that this version gave it.
+"""Finishes an epoch that ftrain 0.1.0 began, in the sample order that 0.1.0 gave it.
 
-Such a state can't be rewritten in the current format, because the epoch ran by other rules:
+Such an *old epoch* comes from a checkpoint that 0.1.0 saved in mid-epoch.  Its saved data position
+can't be rewritten in the current format, because the epoch ran by other rules:
 
 - ``set_epoch`` was called on a loader's samplers only, and workers were not told the epoch.
 - A loader's generators were replaced by seeded ones, and all replica groups had the same seed.
@@ -8,7 +9,8 @@ Such a state can't be rewritten in the current format, because the epoch ran by 
 - Data with a ``state_dict`` was resumed from that alone, without a replay.
 - A loader that started workers drew one order without using it.
 
-A position keeps an :class:`OldEpoch` until that epoch ends, and saves that it does so.
+A ``DataPosition`` keeps an :class:`OldEpoch` until that epoch ends.  Meanwhile its saved state has
+``old_epoch`` set, so that another restart applies the same rules.
 """
 
 from __future__ import annotations
@@ -37,22 +39,31 @@ class OldEpoch:
 
     @classmethod
     def of(cls, state: Mapping[str, Any], data: Any) -> OldEpoch | None:
-        """Returns the old epoch that the saved position ``state`` is in, or None."""
+        """Returns an ``OldEpoch`` if the saved position ``state`` is inside one, and else None."""
         if not _is_old(state):
             return None
         return cls(has_old_own_state(state, data), state.get("random"))
 
     def own_progress(self, data: Any) -> dict[str, Any]:
-        """Returns the entries of a saved position that :meth:`resume_own_state` reads."""
+        """Returns what to save for :meth:`resume_own_state`.
+
+        The entries are ``data.state_dict()`` and the global generators' state at the epoch's start.
+        """
         return {"own": data.state_dict(), "random": self.random}
 
     def resume_own_state(self, data: Any, saved: Mapping[str, Any], index: int) -> Iterator[Any]:
-        """Loads the saved ``state_dict`` into ``data``, and returns its iterator at ``index``."""
+        """Loads the saved ``state_dict`` into ``data``, and returns an iterator at batch ``index``.
+
+        If the state was saved before ``index``, the batches in between are drawn and dropped.
+        """
         data.load_state_dict(saved["own"])
         return skipped(iter(data), index - saved["at"])
 
     def set_epoch(self, sampler: ResumableSampler, epoch: int) -> None:
-        """Calls ``set_epoch`` on the script's samplers, outermost first."""
+        """Calls ``set_epoch`` on the script's samplers, outermost first.
+
+        It does nothing if the data is resumed from its own ``state_dict``.
+        """
         if self.uses_own_state:
             return
         for script_sampler in sampler.chain:
@@ -72,9 +83,12 @@ def draw_unused_order(
     saved: Mapping[str, Any],
     epoch: int,
 ) -> bool:
-    """Draws the order that version 0.1.0 drew and did not use when it started workers.
+    """Advances the sampler's generator by the extra shuffle that 0.1.0 made when workers started.
 
-    Returns True if that was the saved ``order``, which the caller must then replace by the next.
+    ``order`` is the epoch's sample order in the position ``saved``, or None if it is unknown.
+    Returns True if the discarded shuffle is that ``order``.  Training then used the sampler's next
+    shuffle, so the caller must replace ``order`` with it.  Returns False if ``order`` stays valid,
+    whether or not a shuffle was drawn.
     """
     started_workers = loader.num_workers and not (loader.persistent_workers and epoch)
     if not started_workers:

@@ -1,4 +1,4 @@
-"""Chooses the kind of position for the data that a script gives to its Session."""
+"""Chooses the ``DataPosition`` class that tracks the data which a script gives to its Session."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ from ftrain.runtime.state.data.stream_positions import IteratorPosition, Statefu
 def open_data(
     data: Any, seed: int | None, rank_pid: int, *, rank: int = 0, world_size: int = 1
 ) -> DataPosition:
-    """Returns the position at the start of ``data``, which is a loader, any iterable or None.
+    """Creates the ``DataPosition`` that suits ``data``, which is a loader, any iterable or None.
 
-    Raises SessionError if the data can't be iterated or resumed.
+    The position stands at the start of the data.  ``DataPosition`` explains the other arguments.
+    Warns if resuming a loader over an ``IterableDataset`` would have to load all earlier batches
+    again.  Raises SessionError if the data can't be iterated or resumed.
     """
     if data is not None and not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
         raise SessionError(

@@ -1,4 +1,11 @@
-"""The objects that a script's data is made of (loaders, samplers, datasets) and their state."""
+"""Finds the *parts* of a script's data, and saves and restores their state.
+
+The parts are the object given to ``Session(data=...)`` and the loaders, samplers, datasets and
+transforms nested in it.  Each is named by its attribute path, such as ``data.sampler``.  A part's
+*own generators* are the random number generators among its attributes.  A *cursor* is a saved state
+that says how far an iteration has come.  A part from a streaming library is saved through a
+``LibraryState`` (``libraries/``).
+"""
 
 from __future__ import annotations
 
@@ -42,10 +49,11 @@ _ATTRIBUTE_BUDGET = Budget(items=100_000)
 
 
 class DataParts:
-    """Everything nested in ``data``, named by attribute path.
+    """The parts of ``data`` by attribute path, with methods that save and restore their state.
 
-    Only outermost ``state_dict`` methods are called, and that of ``data`` only with ``root_state``.
-    torchdata's loader does not hide those inside it: between epochs its state is not used.
+    If a part has a ``state_dict``, that is taken to cover the parts inside it, and theirs are not
+    called.  torchdata's loader is the exception, because its state is not used between epochs.
+    With ``root_state=False``, the ``state_dict`` of ``data`` itself is ignored.
     """
 
     def __init__(self, data: Any, *, root_state: bool = True) -> None:
@@ -94,11 +102,18 @@ class DataParts:
         self._find_states({k for k, one in self.parts.items() if isinstance(one, DataLoader)})
 
     def own_states(self) -> list[str]:
-        """The parts with a ``state_dict``, apart from loaders that only pass on their parts'."""
+        """Returns the names of the parts that are saved through a ``state_dict`` of their own.
+
+        Parts whose ``state_dict`` is torchdata's are omitted: a loader's only passes on its parts'
+        state.
+        """
         return [name for name, one in self.stateful.items() if not from_torchdata(one.state_dict)]
 
     def can_reread(self) -> bool:
-        """Whether each new iterator begins at the epoch's start, as far as the parts show."""
+        """Whether each new iterator begins at the epoch's start, as far as the parts show.
+
+        It is False if a part is or holds an iterator, or has a ``state_dict`` that may be a cursor.
+        """
         for name, part in self.parts.items():
             library = self.libraries.get(name)
             if library is not None and hasattr(part, "state_dict") and not library.rereads:
@@ -109,7 +124,11 @@ class DataParts:
         return not self.own_states()
 
     def set_epoch(self, epoch: int, *, libraries: bool = True) -> None:
-        """Call every ``set_epoch``, innermost first: what a wrapper passes on takes precedence."""
+        """Calls ``set_epoch`` on every part that has it.
+
+        Inner parts come first, so that an epoch which a wrapper passes on takes precedence.  With
+        ``libraries=False``, the parts from streaming libraries are skipped.
+        """
         # A library's own loader counts the epochs of its dataset, and LitData's begins with 1.
         counted = {f"{k}.dataset" for k in self.libraries if isinstance(self.parts[k], DataLoader)}
         for name, part in reversed(self.parts.items()):
@@ -118,7 +137,12 @@ class DataParts:
                 part.set_epoch(epoch)
 
     def save(self, *, loaders: bool = True) -> dict[str, Encoded]:
-        """All that decides what a new iterator yields."""
+        """Returns the encoded state that decides what a new iterator yields, for :meth:`restore`.
+
+        It holds the global and the parts' own generators, the ``state_dict`` results, and the
+        changed and the kept (``ftrain.keep``) attributes.  With ``loaders=False``, it omits the
+        states of DataLoaders and streaming libraries.
+        """
         generators, states = self.random(), self.states(loaders=False)
         for name in self.stateful_loaders if loaders else ():
             loader = self.stateful[name]
@@ -138,7 +162,11 @@ class DataParts:
     # ---- state_dict
 
     def states(self, *, loaders: bool = True) -> Encoded:
-        """Each ``state_dict``.  Asking a stateful loader starts its iterator if it has none."""
+        """Returns the encoded ``state_dict`` of each stateful part, and the libraries' cursors.
+
+        With ``loaders=False``, DataLoaders and streaming libraries are omitted.  That avoids a side
+        effect: asking a stateful loader starts its iterator if it has none.
+        """
         found = {}
         for name, part in self.stateful.items():
             if loaders or name not in self.stateful_loaders:
@@ -153,7 +181,7 @@ class DataParts:
         return found
 
     def set_states(self, states: Encoded) -> None:
-        """Call ``load_state_dict``, innermost first."""
+        """Loads a result of :meth:`states` into the parts that it names, innermost first."""
         for name, part in reversed(self.parts.items()):
             if name not in states:
                 continue
@@ -165,34 +193,49 @@ class DataParts:
     # ---- streaming libraries
 
     def after_draw(self) -> None:
-        """The loop has drawn a batch."""
+        """Tells the streaming libraries' state objects that the training loop has drawn a batch."""
         for library in self._saved_libraries.values():
             library.after_draw()
 
     def use_stand_in(self, part: Any, stand_in: Any) -> None:
-        """Save and load the cursor of ``stand_in`` for a library's ``part``; None: its own."""
+        """Has the streaming library's ``part`` save and load the cursor of ``stand_in`` instead.
+
+        The loader reads ``stand_in`` in place of ``part`` for the rest of a resized epoch.  Passing
+        None goes back to the part's own cursor.
+        """
         for library in self.libraries.values():
             if library.part is part:
                 library.stand_in = stand_in
 
     def seed_libraries(self, seed: int, epoch: int) -> None:
-        """Seed what the libraries would seed from the clock."""
+        """Seeds the generators that streaming libraries would otherwise seed from the clock."""
         for number, library in enumerate(self.libraries.values()):
             library.seed(mix(seed, number), epoch)
 
     @property
     def collective(self) -> bool:
-        """Whether all ranks must create the same iterators."""
+        """Whether a streaming library's new iterator waits for other ranks to create theirs.
+
+        All ranks must then create the same iterators.
+        """
         return any(library.collective for library in self.libraries.values())
 
     def reason(self, kind: Literal["slow", "inexact", "unrepeatable"]) -> str:
-        """The first nonempty warning text of this ``kind`` among the libraries; else ""."""
+        """Returns a streaming library's warning text about resuming, or "" if there is none.
+
+        ``kind`` selects the problem: a restart replays the epoch ("slow"), a cursor is not exact
+        ("inexact"), or not even a replay is exact ("unrepeatable").
+        """
         return next(filter(None, (getattr(one, kind) for one in self.libraries.values())), "")
 
     # ---- samplers and streams without state_dict
 
     def attributes(self) -> Encoded:
-        """Counters and index lists that have changed, such as a list that is shuffled in place."""
+        """Returns the counters and index lists of samplers and streams that have changed, encoded.
+
+        An example is a list that is shuffled in place.  The values are compared with those at the
+        creation of this object.  Parts with a ``state_dict`` are not included.
+        """
         return {
             name: encoded
             for name, (part, key, initial) in self._attributes.items()
@@ -201,7 +244,10 @@ class DataParts:
         }
 
     def set_attributes(self, changed: Encoded) -> None:
-        """Load what :meth:`attributes` returned."""
+        """Sets the counters and index lists in ``changed``, a result of :meth:`attributes`.
+
+        Those that it does not name go back to their initial values.
+        """
         for name in (changed.keys() | self.attributes().keys()) & self._attributes.keys():
             part, key, initial = self._attributes[name]
             live, value = getattr(part, key, None), decode_tree(changed.get(name, initial))
@@ -213,7 +259,7 @@ class DataParts:
     # ---- random number generators
 
     def find_generators(self) -> None:
-        """Look for generators among the attributes again: ``set_epoch`` may have created some."""
+        """Finds the parts' own generators again, because ``set_epoch`` may create new ones."""
         self._generators = {
             f"{name}.{key}": (part, key)
             for name, part in self.parts.items()
@@ -230,7 +276,7 @@ class DataParts:
         return encoded_random_state() | self.generators()
 
     def set_random(self, states: Encoded) -> None:
-        """Load any subset of :meth:`random`."""
+        """Sets the generators named in ``states``, all or part of a :meth:`random` result."""
         if shared := {name: decode_tree(one) for name, one in states.items() if "." not in name}:
             set_random_state(random_state() | shared)
         for name, generator in self._live_generators():
@@ -239,7 +285,7 @@ class DataParts:
 
     @contextmanager
     def keeping_random(self) -> Iterator[None]:
-        """Undo what the block draws from any generator."""
+        """Restores the global generators and the parts' own generators when the block ends."""
         before = self.random()
         try:
             yield
@@ -252,7 +298,10 @@ class DataParts:
             seed_generator(generator, mix(seed, number))
 
     def seeded_generators(self, seeds: Mapping[str, int]) -> Encoded:
-        """The states that the parts' own generators would have with ``seeds``, by name."""
+        """Returns the states that the parts' own generators would have if seeded with ``seeds``.
+
+        Both mappings are keyed by the generator's name.  The generators themselves stay unchanged.
+        """
         with self.keeping_random():
             for name, generator in self._live_generators():
                 if name in seeds:
@@ -260,7 +309,10 @@ class DataParts:
             return {name: one for name, one in self.generators().items() if name in seeds}
 
     def names_of(self, generator: Any) -> list[str]:
-        """The names of one of the parts' own generators; a loader and its sampler may share one."""
+        """Returns the attribute paths at which the parts hold ``generator``; [] if none holds it.
+
+        There may be several, because a loader and its sampler may share a generator.
+        """
         return [name for name, one in self._live_generators() if one is generator]
 
     def _live_generators(self) -> Iterator[tuple[str, Any]]:
@@ -270,16 +322,22 @@ class DataParts:
 
 
 def has_state(part: Any) -> bool:
-    """Whether ``part`` has a ``state_dict`` that belongs to the data."""
+    """Whether ``part`` can be saved and loaded with ``state_dict()`` and ``load_state_dict``.
+
+    It is False for an ``nn.Module``, whose state is not the data's, and for a ``state_dict`` that
+    needs arguments.
+    """
     if isinstance(part, torch.nn.Module):
         return False
-    if getattr(part, "use_stateful_dataloader", None) is False:  # Accelerate's would raise
+    # The ``state_dict`` of Accelerate's loader raises if this option is off.
+    if getattr(part, "use_stateful_dataloader", None) is False:
         return False
     if not all(callable(getattr(part, name, None)) for name in ("state_dict", "load_state_dict")):
         return False
     try:
         inspect.signature(part.state_dict).bind()
-    except TypeError:  # it must be told the position, which only its own loader knows
+    except TypeError:
+        # This ``state_dict`` must be told the position, which only the part's own loader knows.
         return False
     except ValueError:  # a method written in C may have no signature
         pass
@@ -287,7 +345,10 @@ def has_state(part: Any) -> bool:
 
 
 def _starts_afresh(loader: Any) -> bool:
-    """Whether torchdata's loader starts its next iterator afresh, as with an empty state."""
+    """Whether ``loader`` is torchdata's, and its next iterator would start from an empty state.
+
+    It would not if a loaded state is pending, or if persistent workers hold a stateful dataset.
+    """
     if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
         return False
     running = loader.persistent_workers and loader._iterator is not None
@@ -299,7 +360,7 @@ def _vars(part: Any) -> Mapping[str, Any]:
 
 
 def _find_parts(data: Any) -> dict[str, Any]:
-    """Returns ``data`` and the parts nested in it by their paths, each before its own parts."""
+    """Returns ``data`` and all parts nested in it by attribute path, parents first."""
     parts = {}
     walk = Walk([("data", data)], Budget(), identify=id_of_value, depth_first=True)
     for path, part in walk:
@@ -343,7 +404,12 @@ def _decides_order(part: Any) -> bool:
 
 
 def _is_counter_or_indices(value: Any) -> bool:
-    """Whether to save it.  Not flags, None or empty containers: they often guard lazy opens."""
+    """Whether an attribute's ``value`` may be a counter or a list of indices, and so is saved.
+
+    That is an ``int``, or a container, array or CPU tensor of limited size with numbers or strings.
+    Flags, None and empty containers don't count, because they often guard the lazy opening of a
+    file.
+    """
     pending, items = [value], 0
     while pending and items <= _ATTRIBUTE_BUDGET.items:
         one = pending.pop()

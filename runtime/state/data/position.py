@@ -4,9 +4,13 @@ An undisturbed run iterates the user's objects as a plain loop would, and record
 began.  A resumed run replays the epoch up to the position, which counts consumed batches, never
 prefetched ones.
 
-:class:`DataPosition` is the cursor: it counts epochs and batches, and opens and replays iterators.
+:class:`DataPosition` counts epochs and batches, and opens and replays iterators.
 Its :class:`Resharder` continues an epoch under another world size or batch size, and an
 :class:`OldEpoch` has the rules for an epoch that version 0.1.0 began.
+
+The data's *parts* are the loaders, samplers and datasets in it (``parts.py``).  A part has a
+*cursor* if its own ``state_dict`` says how far it was read.  The *layout* is the world size and the
+batch size.  A sampler's order is *known* if ftrain can compute it, as for a DistributedSampler.
 """
 
 from __future__ import annotations
@@ -163,7 +167,8 @@ class DataPosition:
     def next(self, draw: Callable[[], Any] | None = None) -> Any:
         """Returns the next batch, and begins the next epoch if this one has ended.
 
-        ``draw`` replaces :meth:`next_in_epoch`.  Raises StopIteration if an epoch is empty.
+        If ``draw`` is given, it is called for the batch in place of :meth:`next_in_epoch`.  Raises
+        StopIteration if an epoch is empty.
         """
         draw = draw or self.next_in_epoch
         try:
@@ -189,11 +194,20 @@ class DataPosition:
         return batch
 
     def next_or_skip(self) -> Any:
-        """Returns the epoch's next batch, or None if an :attr:`idle` group keeps it for later."""
+        """Returns the epoch's next batch, or None without advancing if this replica group is idle.
+
+        An idle group skips the current step, and keeps its batch for a later one.  If all groups
+        must stay at the same position (:attr:`follows_steps`), an idle group advances like the
+        others.
+        """
         return None if self.idle and not self.follows_steps else self.next_in_epoch()
 
     def enter_epoch(self) -> None:
-        """Calls ``set_epoch`` now, so that a later call by the script takes precedence."""
+        """Calls ``set_epoch`` on the data's parts now, instead of at the epoch's first draw.
+
+        A later call by the script then takes precedence.  After a load between two epochs, the end
+        of the previous epoch is replayed first.
+        """
         self._prepare()
         self._enter()
 
@@ -215,7 +229,11 @@ class DataPosition:
         return False
 
     def pass_failed_batch(self) -> bool:
-        """Counts the batch whose loading has just raised; returns False if the data can't go on."""
+        """Skips the batch whose loading has just raised, and returns whether that was possible.
+
+        This class can't go on after an error, so it returns False.  Subclasses count the batch as
+        consumed.
+        """
         return False
 
     def _draw(self) -> Any:
@@ -227,7 +245,12 @@ class DataPosition:
             raise
 
     def _draw_first(self) -> Any:
-        """Draws from a new iterator, and starts again if the script's cursor stood at the end."""
+        """Returns the first batch of a new iterator.
+
+        The script may have loaded a cursor that stands at the end of an epoch.  If the iterator is
+        empty for that reason, the epoch is opened once more and the batch comes from the second
+        iterator.
+        """
         may_be_at_end = self.may_start_at_end
         self.may_start_at_end = False
         if may_be_at_end and not self.index and self._has_cursor:
@@ -245,7 +268,7 @@ class DataPosition:
 
     @property
     def offset(self) -> int:
-        """The batches of this epoch that are done, counted in the current world and batch size.
+        """The batches consumed in this epoch, converted to the current world and batch size.
 
         It differs from ``index`` after the epoch was resharded.
         """
@@ -257,11 +280,18 @@ class DataPosition:
 
     @property
     def index_at_this_size(self) -> int:
-        """The :attr:`offset`, but at least 1 if the epoch had begun before a resize."""
+        """The number of consumed batches in this epoch, as the script should see it after a resize.
+
+        If the epoch was resharded after it began, this is :attr:`offset`, but at least 1.
+        Otherwise it is ``index``.
+        """
         return max(self.offset, 1) if self.resharder.stretch.since > 0 else self.index
 
     def surely_has(self, batches: int) -> bool:
-        """Returns whether this epoch is known to have that many more batches."""
+        """Returns whether this epoch is known to have at least ``batches`` more batches.
+
+        It is False if the epoch's length is unknown, and always True without data.
+        """
         if self.data is None:
             return True
         if self._length_epoch != self.epoch:
@@ -275,19 +305,23 @@ class DataPosition:
         return len(self.data) if type(self.data) in (list, tuple, range) else 0
 
     def group_batch(self) -> int:
-        """Returns the samples that this replica group draws in a step.
+        """Returns how many samples this replica group draws when each rank draws one batch.
 
         A batch of unknown size counts as one sample.
         """
         return batch_size_of(self.data) * self._world_size
 
     def global_batch(self, groups: int) -> int:
-        """Returns the samples of a step, if the ranks form ``groups`` that each share a batch."""
+        """Returns the batch size times ``groups``, the number of data-parallel shards.
+
+        The ranks of one shard read the same batch, as with tensor parallelism.  ``groups`` is
+        capped at the world size.
+        """
         return self.group_batch() // self._world_size * min(groups, self._world_size)
 
     @property
     def has_batches(self) -> bool:
-        """Whether the Session draws the loop's batches.  A range only counts the steps."""
+        """Whether the data yields real batches.  None and a ``range`` of steps don't."""
         return self.data is not None and type(self.data) is not range
 
     @property
@@ -303,7 +337,11 @@ class DataPosition:
 
     @property
     def rewindable(self) -> bool:
-        """Whether :meth:`load` can go back exactly after batches were drawn.  A stream may not."""
+        """Whether :meth:`load` can return exactly to an earlier batch in this same process.
+
+        It is True for a list, a tuple, a range or no data.  Another iterable may be a one-pass
+        stream.
+        """
         return self.data is None or type(self.data) in (list, tuple, range)
 
     @property
@@ -362,7 +400,11 @@ class DataPosition:
         }
 
     def load(self, state: dict[str, Any]) -> None:
-        """Goes to a saved position, and reshards its epoch for a new world size or batch size."""
+        """Goes to the saved position ``state``, and reshards its epoch if the layout has changed.
+
+        It restores the counters and the state of the data's parts.  The iterator is rebuilt only at
+        the next draw.
+        """
         self.epoch = state["epoch"]
         self.index = state["index"]
         self.seed = state["seed"]
@@ -390,9 +432,10 @@ class DataPosition:
         self.resharder.resume(state, self.multiple)
 
     def discard(self, *, same_epoch: bool) -> None:
-        """Ends the iterator and the workers, as a restart would.  Call it before a rollback's load.
+        """Drops the iterator and ends the workers, as a restart would.
 
-        ``same_epoch``: the script's loop stays in its epoch, so ``set_epoch`` is not called again.
+        A rollback calls it before :meth:`load`.  With ``same_epoch``, the script's loop stays in
+        its epoch, so ``set_epoch`` is not called again.
         """
         self._iterator = None
         self._recorded = None
@@ -400,9 +443,10 @@ class DataPosition:
         self._drop_workers()
 
     def adopt(self, batches: int) -> str:
-        """Continues after ``batches`` that the script has drawn without a Session.
+        """Moves the position past the ``batches`` that the script has drawn without a Session.
 
-        Returns the end of a sentence that tells the user where the data continues.
+        No batch is skipped if the data has no length or has its own cursor.  Returns the end of a
+        sentence that tells the user where the data continues, or "" if there is no data.
         """
         if self.data is None:
             return ""
@@ -421,9 +465,11 @@ class DataPosition:
 
     @contextmanager
     def rehearsing(self, state: Mapping[str, Any]) -> Iterator[Stretch]:
-        """Puts the data at the start of the epoch of ``state`` for a block, which is then undone.
+        """Sets the data's parts to the epoch of the saved position ``state`` for a ``with`` block.
 
-        Yields the stretch of that whole epoch under the current layout.
+        Yields the stretch of that whole epoch under the current layout, so that the caller can
+        examine the epoch's order.  The epoch number and the parts' saved state are restored
+        afterwards.
         """
         epoch = self.epoch
         before = self._parts.save(loaders=False)
@@ -438,7 +484,7 @@ class DataPosition:
     # ---- opening, replaying and closing an epoch
 
     def _enter(self) -> None:
-        """Calls ``set_epoch`` unless this epoch has been entered, and finds new generators."""
+        """Calls ``set_epoch`` once per epoch, and finds the random generators that it created."""
         if not self._entered:
             self._entered = True
             self._set_epoch()
@@ -449,7 +495,11 @@ class DataPosition:
             self._parts.set_epoch(self.epoch)
 
     def _prepare(self) -> None:
-        """After a load between two epochs, brings the parts to where the previous one left them."""
+        """Does the work that a :meth:`load` between two epochs has put off until the data is used.
+
+        It replays the end of the previous epoch, so that the parts are as that epoch left them, and
+        restores their saved generators.  At other times it does nothing.
+        """
         saved = self._to_replay
         if self._previous.needs_replay and self._previous.state is not None:
             self._replay_previous_epoch(self._previous.state, self._previous.ran_out)
@@ -459,7 +509,12 @@ class DataPosition:
             self._to_replay = None
 
     def _replay_previous_epoch(self, state: dict[str, Any], ran_out: bool) -> None:
-        """Replays the end of the previous epoch, and comes back to the current position."""
+        """Replays the previous epoch up to its end, and comes back to the current position.
+
+        This leaves the parts as that epoch left them.  ``state`` is the position saved at that end,
+        and ``ran_out`` says that the data was exhausted there, as opposed to the loop leaving it
+        early.
+        """
         epoch = self.epoch
         index = self.index
         random = random_state()
@@ -527,7 +582,11 @@ class DataPosition:
         self.dataset_changed = False
 
     def _restore_boundary(self, saved: dict[str, Any]) -> None:
-        """Loads what the replay has not reproduced, such as changes that the training loop made."""
+        """Loads the parts' states, attributes and generators from the saved step boundary.
+
+        It runs after a replay, which does not reproduce changes such as those that the training
+        loop made.
+        """
         parts = self._parts
         if saved.get("states") and not parts.has_stateful_loader:
             live = parts.states(loaders=False)
@@ -567,7 +626,11 @@ class DataPosition:
         return self._replay(recorded, saved)
 
     def _replay(self, recorded: RecordedIterator, saved: dict[str, Any]) -> RecordedIterator:
-        """Starts ``recorded`` as ``saved`` describes, and brings it to the position."""
+        """Starts the iterator ``recorded``, advances it to the current position, and returns it.
+
+        If the position ``saved`` has a record of the iterator, that is used to resume it.  Warns if
+        the last consumed batch is not reproduced, unless the dataset is known to have changed.
+        """
         self._recorded = recorded
         record = saved.get("recorded")
         count = self.index - self.resharder.stretch.since
@@ -588,7 +651,7 @@ class DataPosition:
         return recorded
 
     def _close(self) -> None:
-        """Forgets the iterator and all else that holds for one epoch only."""
+        """Drops the iterator and resets all per-epoch state, including the resharder's."""
         self._iterator = None
         self._recorded = None
         self._epoch_start = None
@@ -603,7 +666,11 @@ class DataPosition:
 
     @contextmanager
     def _starting_workers(self) -> Iterator[None]:
-        """Gives the workers that start in the block their epoch, and their saved seeds if any."""
+        """Gives the DataLoader workers that start in the block their epoch and any saved seeds.
+
+        It also seeds the streaming libraries.  Persistent workers are started ahead of the block if
+        the saved epoch reused them, or if they replace workers that the script started itself.
+        """
         saved = self._to_replay or {}
         base_seeds = saved.get("workers", {})
         old_epoch = self._old_epoch
@@ -643,13 +710,20 @@ class DataPosition:
         return self.generator_digests() | self._set_up_digests
 
     def restored_digests(self) -> dict[str, int]:
-        """Returns the digests of the generators' states in the loaded position."""
+        """Returns a digest of each generator state in the loaded position.
+
+        The result is {} if no position was loaded, or if there is no data.
+        """
         if not self._loaded or self.data is None:
             return {}
         return saved_digests(self._loaded, self._parts.generators())
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """Takes over the loaded generators, some with new ``seeds``.  Call it before the replay."""
+        """Makes the loaded generator states this rank's own after a resize, and reseeds some.
+
+        ``seeds`` has the new seeds, under the keys of :meth:`restored_digests`.  Call it after
+        :meth:`load` and before the next draw replays the epoch.
+        """
         if self._to_replay is None or self.data is None:
             return
         reseeded = with_seeds(self._loaded, seeds, self._parts)
@@ -663,15 +737,20 @@ class DataPosition:
         self.dataset_changed |= any(key.startswith(ORDER) for key in seeds)
 
     def _new_order_seed(self, sampler: Any, seeds: Mapping[str, int]) -> int | None:
-        """Returns the new seed, if any, of the generator that ``sampler`` has shuffled with."""
+        """Returns the entry of ``seeds`` for the generator that ``sampler`` shuffled with.
+
+        That is the sampler's own generator, or else torch's global one.  Returns None if it gets no
+        new seed.
+        """
         names = self._parts.names_of(sampler.generator) or ["torch"]
         return seeds.get(f"{ORDER}:{names[-1]}")
 
     def epoch_samples(self) -> bytes:
-        """Returns some of this rank's samples in the loaded epoch, for ``epoch_samples.py``.
+        """Returns an encoded subset of the sample indices that this rank draws in the loaded epoch.
 
-        Call it before the replay.  The result is empty unless a sampler of unknown order draws the
-        samples and can do so twice.
+        ``epoch_samples.py`` uses it to check that the ranks together cover the dataset.  Call it
+        before the replay.  The result is b"" unless there are several ranks, and a sampler of
+        unknown order that can be iterated twice.
         """
         parts = self._parts
         loader = self.resharder.loader_of_unknown_order()
@@ -699,7 +778,7 @@ class DataPosition:
 
     @property
     def shard(self) -> int:
-        """The number of the part of its replica group's batch that this rank draws."""
+        """The data shard that this rank reads within its replica group; here, the rank itself."""
         return self._rank
 
     @property
@@ -708,7 +787,10 @@ class DataPosition:
         return self.dealt or self.data is None or type(self.data) is range
 
     def keeps_own(self, part: object) -> bool:
-        """Returns whether ``part`` is in the data and must not get another group's state."""
+        """Returns whether ``part`` keeps its state when this replica group copies another's.
+
+        That holds for a loader, sampler or dataset of the data, unless the groups share each epoch.
+        """
         return not self.dealt and self.is_part(part)
 
     def load_from_peer(self, state: dict[str, Any]) -> None:
@@ -745,26 +827,40 @@ class DataPosition:
         return False
 
     def terms(self) -> dict[str, int]:
-        """Returns the settings that must match in all replica groups to shard an epoch."""
+        """Returns the settings that must match in all replica groups to shard an epoch over them.
+
+        This class can't shard an epoch, so it returns {}.
+        """
         return {}
 
     def deal(self, groups: int, group: int, quota: int) -> None:
-        """Shards the rest of the epoch over ``groups`` replica groups, if its order is known.
+        """Shards the rest of the epoch over ``groups`` replica groups; this one is ``group``.
 
-        Otherwise each group keeps reading its own data.  ``quota``: the batches that all groups
-        take together in a round, in as many passes as that needs.
+        ``quota`` is the number of batches that all groups take together in a round, in which each
+        may draw more than once.  Only ``LoaderPosition`` implements this.  Here it does nothing,
+        and each group keeps reading its own data.
         """
 
     def deal_samples(self, batches: Sequence[int], group: int) -> None:
-        """Shards the epoch like :meth:`deal`, over groups with the batch sizes ``batches``."""
+        """Shards the epoch like :meth:`deal`, over replica groups whose batch sizes may differ.
+
+        ``batches`` has each group's samples per draw, and ``group`` is this group's index in it.
+        Only ``LoaderPosition`` implements this; here it does nothing.
+        """
 
     def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
-        """Lets each group draw only in its ``upcoming`` turns.  Call :meth:`deal_samples` first."""
+        """Lets this replica group draw only in some steps.  Call :meth:`deal_samples` first.
+
+        ``upcoming()`` yields a ``Turn`` for the current and each expected draw, which says which
+        samples the group gets, if any.  Only ``LoaderPosition`` implements this; here it does
+        nothing.
+        """
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
-        """Requeues batches that were not trained on; returns False if their samples are unknown.
+        """Requeues batches that were not trained on, and returns whether that was possible.
 
-        ``drawn`` tells for each batch which group drew it, and how many batches before the newest.
+        ``drawn`` has a pair for each batch: the replica group that drew it, and how many batches
+        ago (0 is the newest).  Only ``LoaderPosition`` implements this; here it returns False.
         """
         return False
 
@@ -773,10 +869,16 @@ class DataPosition:
         return self.seed
 
     def share_order(self, seed: int) -> None:
-        """Shuffles each epoch as a DistributedSampler with ``seed`` does, whatever the sampler."""
+        """Makes all replica groups shuffle each epoch as a DistributedSampler with ``seed`` does.
+
+        Only ``LoaderPosition`` implements this; here it does nothing.
+        """
 
     def order_terms(self) -> dict[str, object]:
-        """Returns the settings that must match in all replica groups for :meth:`share_order`."""
+        """Returns the settings that must match in all replica groups for :meth:`share_order`.
+
+        This class can't share an order, so it returns {}.
+        """
         return {}
 
 

@@ -1,8 +1,9 @@
 """Continues an epoch after the number of ranks or the batch size has changed.
 
 The *layout* of an epoch is its number of ranks and its batch size.  A *stretch* is the part of the
-epoch since the layout last changed.  A position counts batches, and its resharder knows which
-samples those batches stand for.
+epoch since the layout last changed.  A position (``DataPosition``) counts batches, and its
+resharder knows which samples those batches stand for.  An ``index`` is the number of batches that
+each rank has consumed in the epoch.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Resharder:
     # ---- the current stretch
 
     def fresh(self, epoch: int) -> Stretch:
-        """Returns the stretch of the whole of ``epoch`` under the current layout."""
+        """Returns a stretch that begins at the start of ``epoch``, under the current layout."""
         return Stretch(self.world_size, batch_size_of(self._data))
 
     def consumed(self, index: int) -> int:
@@ -95,7 +96,12 @@ class Resharder:
         return (index - self.stretch.since) * self.stretch.batch
 
     def record(self, index: int) -> dict[str, Any]:
-        """Returns the entries of a saved position that :meth:`resume` reads."""
+        """Returns the resharder's state at batch ``index``, as entries for a saved position.
+
+        :meth:`resume` reads them.  ``dealt`` is the stretch with the number of consumed samples.
+        ``split`` and ``remainder`` describe a stream or a dataset that the script splits by rank,
+        and are otherwise None.
+        """
         return {
             "dealt": {**self.stretch.record(), "consumed": self.consumed(index)},
             "split": self._split_record,
@@ -117,7 +123,12 @@ class Resharder:
         self.remainder = None
 
     def iterator_factory(self, skip: int, epoch: int) -> Callable[[], Iterator[Any]]:
-        """Returns a function that iterates the stretch, which begins after ``skip`` batches."""
+        """Returns a function that creates an iterator over the data from the start of the stretch.
+
+        The iterator skips the first ``skip`` batches of the epoch, or yields them last if the
+        stretch wraps around.  For a resized stream that the script splits by rank, it reads the
+        stream's unread samples (``rest``) instead, and ``skip`` is not used.
+        """
         data = self._data
         rest = self.rest
         all_workers = self._workers
@@ -138,9 +149,11 @@ class Resharder:
     # ---- continuing a saved epoch
 
     def resume(self, state: Mapping[str, Any], multiple: int) -> None:
-        """Continues the epoch of the saved position ``state`` under the current layout.
+        """Sets the stretch that continues the saved position ``state`` under the current layout.
 
-        ``multiple``: a resharded epoch should continue at a multiple of this many batches.
+        Rank 0 warns if samples may be repeated or left out.  A resharded epoch should continue at a
+        multiple of ``multiple`` batches, so that it does not continue inside a gradient
+        accumulation.
         """
         self.reset()
         dealt = state.get("dealt")
@@ -158,9 +171,11 @@ class Resharder:
             self._notify(repeat_notice(progress.consumed, layouts, bound=True))
 
     def _resume_split(self, progress: Progress) -> Stretch | None:
-        """Returns the next stretch of data that the script splits by rank.
+        """Returns the stretch that continues the epoch, for data that the script splits by rank.
 
-        Returns None for other data, and if it is unknown which samples the ranks have used.
+        It also sets up the unread samples: ``remainder`` for a map-style dataset, or ``rest`` for a
+        stream.  Returns None for other data, and if it is unknown which samples the ranks have
+        used.
         """
         before = progress.stretch
         now = self.fresh(progress.epoch)
@@ -192,7 +207,10 @@ class Resharder:
         return before.after(now, progress.index, progress.consumed, step_samples)
 
     def _reshard(self, progress: Progress) -> Stretch:
-        """Returns the stretch that continues ``progress``, and warns if it is not exact."""
+        """Returns the stretch that continues ``progress`` under the current layout.
+
+        Warns if samples may be repeated or left out.
+        """
         before = progress.stretch
         now = self.fresh(progress.epoch)
         if before.same_layout(now):
@@ -224,24 +242,35 @@ class Resharder:
         return self._data if type(self._data) in (list, tuple) else None
 
     def has_local_order(self, layout: Stretch) -> bool:
-        """Returns whether an epoch reads :attr:`shard_source` in an order that is known."""
+        """Returns whether this rank reads all of its :attr:`shard_source` in a known order.
+
+        ``layout`` is the stretch of a whole epoch, which only subclasses need.
+        """
         return self.shard_source is not None
 
     def can_reread(self, layout: Stretch) -> bool:
-        """Returns whether the order is unknown, but each new iterator starts the epoch again."""
+        """Returns whether the sample order is unknown, but can be found by reading the epoch again.
+
+        For that, each new iterator must begin at the epoch's start.  A list, tuple or range gives
+        False, because its order is known.
+        """
         return type(self._data) not in (list, tuple, range) and self._parts.can_reread()
 
     def loader_of_unknown_order(self) -> Any:
-        """Returns the map-style loader behind the data if its order is unknown, and else None."""
+        """Returns None.  A subclass returns its loader if the sampler's order is unknown."""
         return None
 
     @property
     def omitted_by_cursors(self) -> str:
-        """The reason why a streaming library's cursors leave out samples; "" if they are exact."""
+        """Why a streaming library's saved positions leave out samples, or "" if they are exact."""
         return self._parts.reason("inexact")
 
     def reader(self, before: Stretch) -> Reader:
-        """Returns a way to read this rank's epoch in the batches of the stretch ``before``."""
+        """Returns a ``Reader``, which reads this rank's epoch item by item and collates batches.
+
+        The batches have the size that they had in ``before``, the stretch before a resize.
+        ``stream_turns.py`` uses the reader to rebuild the old ranks' last batches.
+        """
         data = self._data
         if not isinstance(data, DataLoader):
             return Reader(type(data).__name__, partial(iter, data))
@@ -260,10 +289,13 @@ class Resharder:
 
 
 class StatefulResharder(Resharder):
-    """The resharder for data that keeps its own position, which can't be split or merged."""
+    """The resharder for data that saves its position in its own ``state_dict``.
+
+    Such a state can't be split or merged over ranks, so a change of layout gives a warning.
+    """
 
     def fresh(self, epoch: int) -> Stretch:
-        """Returns a whole epoch that is counted in batches, because their size is unknown."""
+        """Returns the stretch of a whole epoch, with batch size 1 as the real one is unknown."""
         return Stretch(self.world_size, 1)
 
     def _reshard(self, progress: Progress) -> Stretch:

@@ -24,10 +24,11 @@ from typing import Any
 
 @dataclass(slots=True)
 class PreviousEpoch:
-    """How the previous epoch ended.
+    """How the previous epoch ended, which a resume between two epochs needs to know.
 
-    A resume between two epochs replays that end.  It can't just load the ``state_dict`` of the
-    parts, because a cursor in it would then apply to the new epoch.
+    Such a resume replays the end of the previous epoch.  It can't just load the ``state_dict`` of
+    the data's parts (its loaders, samplers and datasets), because a cursor in that state would then
+    apply to the new epoch.
 
     Args:
         state: the saved position at that end.  It is None once the next epoch has an iterator.
@@ -41,9 +42,11 @@ class PreviousEpoch:
 
 
 def drop_other_ranks_values(saved: dict[str, Any], seeding: int) -> None:
-    """Removes from another rank's position what would make this rank draw the same batches.
+    """Edits ``saved``, another rank's position, so that this rank won't draw that rank's batches.
 
-    ``seeding`` is the digest of this rank's seeds.  The generators stay if both were seeded alike.
+    It always removes the saved attributes of samplers and streams.  It also removes the generator
+    states and worker seeds, unless both ranks were seeded alike.  ``seeding`` is the digest of this
+    rank's seeds, which is compared with the saved one.
     """
     seeded_alike = saved["seeding"] == seeding
     emptied: dict[str, Any] = {"attributes": {}}
@@ -60,9 +63,10 @@ def drop_other_ranks_values(saved: dict[str, Any], seeding: int) -> None:
 
 
 def replace_generators(saved: dict[str, Any], reseeded: Mapping[str, Any], seeding: int) -> None:
-    """Puts the generators from ``saved_generators.with_seeds`` into a saved position.
+    """Overwrites the generator states and worker seeds in ``saved`` with those in ``reseeded``.
 
-    They are this rank's own from now on, so the position also gets this rank's ``seeding``.
+    ``reseeded`` is a result of ``saved_generators.with_seeds``.  The generators are this rank's own
+    from now on, so ``saved`` also gets ``seeding``, the digest of this rank's seeds.
     """
     saved["generators"] = reseeded["generators"]
     saved["workers"] = reseeded["workers"]
