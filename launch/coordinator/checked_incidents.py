@@ -1,4 +1,9 @@
-"""Holds the record of an incident or a resume back until the nodes have reported their checks."""
+"""Delays the report of a restart until the nodes have sent the results of their restart checks.
+
+An *incident* is a failure and the recovery from it. A *resume* is a generation that restores saved
+state without a preceding failure. A *record* is the log entry for either of them. The *restart
+check* tests whether the restored ranks continue exactly as the earlier ranks did.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,12 @@ _INTERRUPTED = "another failure came first"
 
 
 class CheckedIncidents:
-    """Calls ``publish`` once for each incident and each resume, with its check.
+    """Adds the nodes' combined restart check to each record, then calls ``publish`` with it.
 
-    A waiting record is also in the file ``path``, for the next coordinator if this one dies.
-    ``logged``: the generations whose incidents the event log already has.
+    At most one record waits for checks at a time. It is also stored in the file ``path``, so that
+    the next coordinator of ``launch`` can publish it if this one dies. ``logged`` lists the
+    generations whose incidents are already in the event log; a stored record of such a generation
+    is ignored.
     """
 
     def __init__(
@@ -46,7 +53,12 @@ class CheckedIncidents:
             self._waiting = stored
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
-        """Every one of ``nodes`` has completed a step after this incident."""
+        """Publishes an incident's record once all ``nodes`` have checked the restart.
+
+        It is called once all ``nodes`` have completed a step after the incident. A record that
+        still waits is flushed first. The new record is published at once if the checks have already
+        arrived, or if this restart can't be checked.
+        """
         self.flush(_INTERRUPTED)
         why = "" if record.restore.checks_values else record.restore.unchecked
         if not record.progress_known:
@@ -61,7 +73,11 @@ class CheckedIncidents:
             self._store.write_later(self._file, self._waiting)
 
     def expect_resume(self, formation: Formation) -> None:
-        """Await the restart check of a generation that follows no failure."""
+        """Starts to wait for the restart checks of a generation that does not follow a failure.
+
+        A record that still waits is flushed first. Nothing is awaited if the generation restores no
+        state, or if its restore plan asks for no check.
+        """
         self.flush("the job was resized first")
         if (plan := formation.restore).checks_values and plan.version is not None:
             nodes = frozenset(place.node for place in formation.places)
@@ -70,20 +86,27 @@ class CheckedIncidents:
             self._store.write_later(self._file, self._waiting)
 
     def hear(self, report: NodeReport) -> None:
-        """Take a node's report."""
+        """Notes the restart check in a node's report, if the report has one.
+
+        The waiting record is published once all of its nodes have sent a final result.
+        """
         if report.check is not None:
             self._checks.setdefault(report.check.epoch, {})[report.node] = report.check
             if self._waiting is not None and self._is_complete():
                 self.flush("")
 
     def flush(self, why: str) -> None:
-        """Publish the waiting record; ``why`` is the reason if a node has not reported."""
+        """Publishes the waiting record, if any, with the checks so far, and deletes its file.
+
+        If a node's check is missing, it counts as "unchecked", with ``why`` as the reason. The
+        record of a resume is dropped instead if no node has sent a check.
+        """
         if (waiting := self._waiting) is None:
             return
         results = self._results()
         has_stepped = bool(results)
         if not results or len(results) < len(waiting.nodes):
-            # First, so that a replacement node's reason doesn't hide it.
+            # This result goes first, so that a replacement node's reason doesn't hide ``why``.
             missing = RestartCheck(waiting.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
             results.insert(0, missing)
         self._waiting = None
@@ -99,9 +122,12 @@ class CheckedIncidents:
         self._store.write_later(self._file, None)
 
     def _earlier_result(self, record: IncidentRecord, nodes: int) -> RestartCheck | None:
-        """The check of a restart that took steps, but failed before it had closed the incident.
+        """Returns the combined check of an earlier restart within the same incident, or None.
 
-        The last restart compares only with that one's state, so it can't show what that one lost.
+        Such a restart took steps, but failed before the incident was closed. If the last restart
+        has restored its snapshot, the last check can't show what the earlier restart had lost. The
+        result is None if the restored state is not from such a restart. If fewer than ``nodes``
+        nodes have checked that restart, the missing checks count as "unchecked".
         """
         restored = record.restore.parent
         if restored is None or restored.epoch <= record.epoch:

@@ -1,7 +1,10 @@
-"""A job's coordinator with ``store=etcd``: every host runs one, and the elected one serves.
+"""Runs a job's coordinator under leader election, which ``store=etcd`` turns on.
 
-A process serves one term at most.  The supervisor then starts a new one, so no thread or connection
-of a former leader survives into a later term.
+Every host runs a coordinator process, and the elected one, the *leader*, serves the job. A *term*
+is one leader's time in office, and lasts as long as its lease in etcd.
+
+A process serves one term at most. The supervisor then starts a new process, so no thread or
+connection of a former leader survives into a later term.
 """
 
 from __future__ import annotations
@@ -45,7 +48,11 @@ _REACH_POLL_S = 0.5
 
 
 class JobTerm:
-    """What the job's coordinator needs of its term as leader."""
+    """Gives the elected coordinator the operations that depend on its term as leader.
+
+    It saves the job's state in etcd, delays changes to checkpoints while the lease is in doubt, and
+    contacts the other hosts after a takeover. ``stored`` is the job's state as loaded from etcd.
+    """
 
     def __init__(
         self, job: JobSpec, term: Term, stored: StoredJob, warn: Callable[[str], None]
@@ -54,26 +61,35 @@ class JobTerm:
         assert job.election is not None
         self._leader, self._predecessor = Leader(job.election.address, term.number), stored.leader
         here = job.config.launch.node_rank
-        self.stored = replace(stored, leader=here)  # the rest is from the earlier leaders
+        # This host becomes the leader. The other fields stay as earlier leaders have stored them.
+        self.stored = replace(stored, leader=here)
         self.joined(here, job.election.supervisor)
         self._job, self._term, self._warn = job, term, warn
         self._save_failing = False
         self._disk_work: set[asyncio.Future[Any]] = set()
 
     def may_act(self) -> bool:
-        """Whether the lease is certainly valid and etcd takes this leader's state."""
+        """Returns whether this leader may change checkpoints now.
+
+        That requires that its lease is certainly still valid, and that saving to etcd is not
+        failing.
+        """
         return self._term.assured_s() > 0 and not self._save_failing
 
     @property
     def notice(self) -> Notice:
-        """Tells the user who leads."""
+        """Returns the message that tells the user which node leads, and in which term."""
         node = self._job.config.launch.node_rank
         verb = "takes over as" if self.stored.has_begun else "runs"
         text = f"ftrain: node {node} {verb} the coordinator (term {self.number})"
         return Notice("info", text, {"leader": node, "term": self.number})
 
     def merge_recovery(self, local: RecoveryState) -> RecoveryState:
-        """Returns the run directory's recovery state with what etcd knows in addition."""
+        """Returns ``local``, the run directory's recovery state, merged with etcd's copy.
+
+        The result has the withdrawn snapshots and skipped batches of both copies, the newer
+        published checkpoint, and the longer list of rewinds.
+        """
         hard = self.stored.hard
         published = max(filter(None, (self.stored.published, local.published)), default=None)
         skips = local.skips.union(hard.replay.skips if hard else ())
@@ -83,14 +99,24 @@ class JobTerm:
         )
 
     def take_over(self, local: MembershipHard | None) -> MembershipHard | None:
-        """Chooses etcd's membership state or the run directory's, which may know other launches."""
+        """Returns the membership state that this leader starts from, or None if there is none.
+
+        If the job in etcd has already begun, that is etcd's state. Otherwise it is the one with the
+        higher generation number of etcd's state and ``local``. ``local`` is the run directory's
+        state, which may come from an earlier launch.
+        """
         hard = self.stored.hard
         if self.stored.has_begun or local is None:
             return hard
         return hard if hard is not None and hard.epoch >= local.epoch else local
 
     def save(self, hard: MembershipHard, recovery: RecoveryState) -> None:
-        """Block until etcd has the state; raises :class:`LeadershipLostError`."""
+        """Saves the membership and recovery state in etcd, and blocks until that succeeds.
+
+        Of ``recovery``, it saves the withdrawn snapshots and the last published checkpoint. While
+        etcd fails, it warns and retries, and :meth:`may_act` is false. It raises
+        :class:`LeadershipLostError` if the term ends.
+        """
         state = replace(
             self.stored, hard=hard, withdrawn=recovery.withdrawn, published=recovery.published
         ).encode()
@@ -106,7 +132,11 @@ class JobTerm:
                 return
 
     async def in_thread(self, call: Callable[..., _T], *arguments: object) -> _T:
-        """Change the checkpoint directory, beginning only while :meth:`may_act` holds."""
+        """Waits for :meth:`may_act`, then runs ``call`` in a thread and returns its result.
+
+        It is used for changes to the checkpoint directory. A call that has begun continues if the
+        caller is cancelled, and :meth:`finish_disk_work` waits for it.
+        """
         while not self.may_act():
             await asyncio.sleep(_POLL_S)
         work = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
@@ -115,28 +145,45 @@ class JobTerm:
         return await asyncio.shield(work)
 
     async def finish_disk_work(self) -> None:
-        """Await disk work before resigning, so that two leaders never publish at once."""
+        """Waits for all calls that :meth:`in_thread` has started, and ignores their errors.
+
+        The leader does this before it resigns, so that two leaders never publish at once.
+        """
         await asyncio.gather(*self._disk_work, return_exceptions=True)
 
     def joined(self, node: int, supervisor: str) -> None:
-        """Store a host's address with the next save, which comes before the host gets ranks."""
+        """Notes ``supervisor`` as the address of a node's supervisor.
+
+        The address reaches etcd with the next :meth:`save`, which comes before the node gets ranks.
+        """
         self.stored = replace(self.stored, supervisors=self.stored.supervisors | {node: supervisor})
 
     async def announce(self, agents: AgentChannels) -> None:
-        """Tell the hosts that do not find this leader in etcd."""
+        """Sends this leader's address to the supervisors of nodes that have not connected.
+
+        Such a host may be unable to look the leader up in etcd.
+        """
         await announce_to_missing(self._job, self._leader, self.stored.supervisors, agents.nodes)
 
     async def contact_predecessor(self, tick_s: float, hear: Callable[[HostProbe], None]) -> None:
-        """Find out whether the former leader's host is alive."""
+        """Probes the supervisor on the former leader's host, and passes each result to ``hear``.
+
+        It tries until that supervisor accepts a connection, for at most one node lease. It does
+        nothing if the address is unknown. ``tick_s`` is the length of a membership tick, in which
+        each result states the duration of etcd's lease.
+        """
         config, node = self._job.config, self._predecessor
         lease_s, ticks = config.detection.node_lease_s, round(config.store.lease_s / tick_s)
         if address := self.stored.supervisors.get(node):
             await probe_host(address, lease_s, lambda alive: hear(HostProbe(node, alive, ticks)))
 
     async def watch_reach(self, machine: Membership, agents: AgentChannels) -> None:
-        """Raises :class:`LeadershipLostError` when this host seems to be the one that is cut off.
+        """Polls until this leader seems to be cut off, then raises :class:`LeadershipLostError`.
 
-        Otherwise its supervisor, which still reaches this process, would wait for ever.
+        It raises if a newer leader is known, or if it had connections to several other hosts and
+        has lost them all. It also raises if the job has neither trained nor been able to use etcd
+        for ``launch.rejoin_timeout_s``. Without this, the host's supervisor, which still reaches
+        this process, would wait for ever.
         """
         launch = self._job.config.launch
         had_peers, useful_s = False, time.monotonic()
@@ -163,7 +210,7 @@ class JobTerm:
 
 
 class JobCandidate(ElectionCandidate):
-    """Runs ``coordinate`` if this host wins the election."""
+    """Takes part in the job's election for this host, and runs ``coordinate`` if it wins."""
 
     subject = "job"
     outage_effect = "training goes on, but checkpoints and restarts need a leader that reaches etcd"
@@ -184,7 +231,9 @@ class JobCandidate(ElectionCandidate):
         data = await asyncio.to_thread(term.load)
         self._last_term = True
         stored = decode_job(data)
-        if not stored.launch:  # the keys were deleted; reports and fences restore the generation
+        # If the job's keys were deleted from etcd, the agents' reports and the checkpoint directory
+        # restore the generation number.
+        if not stored.launch:
             stored = StoredJob(launch=str(time.time_ns()), settings=self._settings)
         if stored.settings != self._settings:
             raise UsageError(
@@ -192,7 +241,8 @@ class JobCandidate(ElectionCandidate):
                 " Launch it with the same command as the other hosts"
             )
         leading = JobTerm(self._job, term, stored, self._warn)
-        with contextlib.suppress(ObjectStoreError):  # every later save names this host too
+        # This save may fail, because every later save also names this host as the leader.
+        with contextlib.suppress(ObjectStoreError):
             await asyncio.to_thread(term.save, leading.stored.encode())
         await self._took_office(term)
         try:
@@ -210,7 +260,11 @@ class JobCandidate(ElectionCandidate):
 async def stand_for_election(
     job: JobSpec, listener: socket.socket, coordinate: Callable[[JobTerm], Awaitable[None]]
 ) -> None:
-    """Return when this process's term is over, or the supervisor sends ``END_SIGNAL``."""
+    """Takes part in the election, and runs ``coordinate`` for one term if this host wins.
+
+    It returns when that term is over, or when the supervisor sends ``END_SIGNAL``. ``listener`` is
+    the socket on which this host's coordinator serves.
+    """
     assert job.election is not None
     store = open_job_store(job.config.store, job.election.name)
     work = asyncio.create_task(JobCandidate(job, store, listener, coordinate).run())
@@ -219,10 +273,15 @@ async def stand_for_election(
         with contextlib.suppress(asyncio.CancelledError):
             await work
     finally:
-        store.close()  # others need not wait for the lease to expire
+        # After this, the other hosts need not wait for the lease to expire.
+        store.close()
 
 
 def _print(notice: Notice) -> None:
-    """Print to stderr, since only the leader has the event log and the supervisors' connections."""
+    """Prints a notice to stderr.
+
+    A candidate has no other output: only the leader has the event log and the connections to the
+    supervisors.
+    """
     with contextlib.suppress(OSError):
         print(f"ftrain: {notice.text}", file=sys.stderr, flush=True)

@@ -20,9 +20,10 @@ from ftrain.recovery.protocol.membership.records import MembershipHard
 
 
 class JobState:
-    """Holds the part of a coordinator that survives its process.
+    """Loads and saves the coordinator's persistent state, which a restarted coordinator needs.
 
-    ``logged`` supplies what earlier releases have kept only in the event log.  The constructor and
+    ``term`` is None unless the coordinator was elected through etcd. ``logged`` is the summary of
+    the event log, which supplies what earlier releases have kept only there. The constructor and
     :meth:`load` raise ``RunDirectoryError`` if a file that the job needs can't be read.
     """
 
@@ -42,24 +43,33 @@ class JobState:
         self.store.open_generation_file()
         self.store.import_log(logged)
 
-        # The machine and the features decide by these values.
+        # `Membership` and the features decide by these values.
         self.stored_step_down = self.store.read(STEP_DOWN)
         self.observed = ObservationTracker(self.store, Observations.of(logged, launch))
 
     def load(self) -> MembershipHard:
-        """Claims the checkpoint directory, and returns the state that the machine begins with."""
+        """Loads the stored membership state, and returns it for ``Membership`` to start from.
+
+        It also sets up this launch's claim to the checkpoint directory, and adjusts the state to
+        the checkpoints there (:func:`begin_with`).
+        """
         hard = self.store.load_membership()
         self._directories.begin(begun=hard is not None and hard.launch == self._launch)
         withdrawn = self.store.recovery.withdrawn
         return begin_with(hard, self._launch, self._directories.store, withdrawn)
 
     def save(self, hard: MembershipHard, prepare: Callable[[MembershipHard], None]) -> str:
-        """Calls ``prepare`` and stores the machine's state.  Blocks, so it runs in a thread.
+        """Stores the membership state ``hard``, and the parts of it that other state files hold.
 
-        Returns why the disk has not taken the state, or "" if it has.
+        It writes a changed memory level first, and then calls ``prepare(hard)``. Next it adds the
+        skipped batches and replays to the recovery state, and last it stores ``hard`` itself. It
+        blocks, so the coordinator calls it in a thread.
+
+        Returns the error text if the membership or recovery state could not be written, or else "".
         """
-        # A step down comes first, because the kernel may be about to end the launch.  If this write
-        # fails, the next save repeats it.
+        # A lowered memory level is written first, because the kernel may be about to end the launch
+        # for lack of memory.
+        # If this write fails, the next save repeats it.
         if hard.step_down != self.stored_step_down:
             problem = self.store.write(STEP_DOWN, hard.step_down)
             if not problem:
@@ -74,18 +84,20 @@ class JobState:
         return self.store.save_membership(hard) or self.store.recovery_problem
 
     def close(self) -> None:
-        """Closes the file that the constructor has opened."""
+        """Closes the file of the generation number, which the constructor has opened."""
         self.store.close()
 
 
 def begin_with(
     hard: MembershipHard | None, launch: str, store: DurableStore, withdrawn: Collection[VersionId]
 ) -> MembershipHard:
-    """Adjusts the stored state ``hard`` to the checkpoints, for a new coordinator of ``launch``.
+    """Returns the membership state ``hard``, corrected for a new coordinator of ``launch``.
 
-    The result counts on no withdrawn checkpoint, and its generation number is at least the highest
-    one in ``store``.  The stored number can be lower, because ranks that ran without a launcher
-    count their own generations, and because a full disk may have refused the number.
+    If ``hard`` is None, it starts from an empty state. The state's checkpoint is forgotten if it is
+    ``withdrawn``, which means that it must not be restored. The generation number is raised to the
+    highest one in the checkpoint directory ``store``. The stored number can be lower, because ranks
+    that ran without a launcher count their own generations, and because a full disk may have
+    refused the number.
     """
     hard = hard or MembershipHard()
     if hard.durable in withdrawn:

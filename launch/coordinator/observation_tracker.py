@@ -1,4 +1,9 @@
-"""Keeps the coordinator's observations up to date with the events that it logs."""
+"""Keeps the coordinator's observations up to date, in memory and in their state file.
+
+*Observations* (``observations.py``) are the facts from logged events that later decisions need,
+such as the size of a snapshot. They have a file of their own because the event log drops old
+events.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,10 @@ _PARITY_CHANGE_S = 1.0
 
 
 class ObservationTracker:
-    """Holds the ``current`` observations, and decides when they are worth storing.
+    """Holds the ``current`` observations, and writes them in the background when they change.
 
-    ``logged`` is what the event log says about this launch.  It stands in for a file that is
-    damaged, or missing as in a run of an earlier release.
+    ``logged`` holds the observations that were derived from the event log. They complete the stored
+    ones, and replace a file that is damaged, or missing as in a run of an earlier release.
     """
 
     def __init__(self, store: StateStore, logged: Observations) -> None:
@@ -42,7 +47,11 @@ class ObservationTracker:
         self.store_changes()
 
     def hear(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Applies an event that is being logged.  Only the event loop logs the observed kinds."""
+        """Updates the observations from a logged event, and queues a write if needed.
+
+        Events of a kind that is not observed are ignored. No lock is needed, because only the event
+        loop logs the observed kinds.
+        """
         if kind in _OBSERVED_KINDS:
             line = {**fields, "kind": kind, "wall_s": time.time()}
             event = parse_event(msgspec.to_builtins(line, enc_hook=str))
@@ -50,12 +59,19 @@ class ObservationTracker:
             self.store_changes()
 
     def count_troubles(self, counts: Mapping[str, int]) -> None:
-        """Replaces the counts of the signs of trouble."""
+        """Sets the observations' ``troubles`` to ``counts``, and queues a write if needed.
+
+        ``counts`` says by name how often each warning sign was seen. The feature that estimates the
+        failure rate supplies it.
+        """
         self.current = replace(self.current, troubles=dict(counts))
         self.store_changes()
 
     def store_changes(self) -> None:
-        """Queues a write if the file is out of date, as it also is after a failed write."""
+        """Queues a write of the observations if the file is outdated and none is queued yet.
+
+        A failed write leaves the file out of date, so the next call tries again.
+        """
         if not self._is_write_queued and self._is_file_outdated():
             self._is_write_queued = True
             self._store.queue.submit(self._write_newest)

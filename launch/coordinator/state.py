@@ -4,7 +4,7 @@
 :class:`StateFile` here.  Give new fields a default, so that the files of earlier releases load.
 
 Most files only have to survive the coordinator's process, because a host that loses power also
-loses its agents and ranks.  Those that later launches depend on are synced.
+loses its agents and ranks.  Files that later launches depend on are synced to the disk.
 """
 
 from __future__ import annotations
@@ -46,7 +46,11 @@ class StateFile(Generic[_Value]):
 
 @dataclass(frozen=True, slots=True)
 class RecoveryState:
-    """Holds the facts that choosing a restore needs, and that the checkpoint files don't show."""
+    """Holds the facts that the choice of a restore needs, and that checkpoint files don't show.
+
+    These are the *withdrawn* snapshots, which must not be restored, the last published checkpoint,
+    and the batches and steps that the job has skipped or repeated after bad numbers.
+    """
 
     # These snapshots were captured wrongly, although their digests match.
     withdrawn: frozenset[VersionId] = frozenset()
@@ -68,7 +72,10 @@ class RecoveryState:
         rewinds: tuple[Rewind, ...] | None = None,
         replayed_step: int = -1,
     ) -> RecoveryState:
-        """Returns the state with ``withdrawn`` added, and the other given fields replaced."""
+        """Returns a copy with the ``withdrawn`` snapshots added and other given fields replaced.
+
+        An argument that is None, or a negative ``replayed_step``, leaves its field as it is.
+        """
         return RecoveryState(
             withdrawn=self.withdrawn.union(withdrawn),
             published=published or self.published,
@@ -80,7 +87,10 @@ class RecoveryState:
 
 @dataclass(frozen=True, slots=True)
 class WaitingRecord:
-    """Holds the record of an incident or a resume until ``nodes`` have checked the restart."""
+    """Holds the log entry for a restart until ``nodes`` have reported their restart checks.
+
+    The entry is ``record`` for a restart after a failure, and ``resume`` for any other restart.
+    """
 
     launch: str
     # Exactly one of `record` and `resume` is set.
@@ -92,7 +102,7 @@ class WaitingRecord:
 
     @property
     def epoch(self) -> int:
-        """Returns the number of the generation that is checked."""
+        """Returns the number of the generation whose restart is checked, or 0 without an entry."""
         record = self.record or self.resume
         return record.new_epoch if record else 0
 

@@ -1,8 +1,13 @@
 """Reads and writes the coordinator's state: the files that ``state.py`` lists, and etcd's copy.
 
-A full disk does not end training: the state stays in memory and is stored later.  Until then the
+The *membership state* is what the ``Membership`` machine persists, including the generation number.
+The *recovery state* (``RecoveryState``) includes the last published checkpoint and the *withdrawn*
+snapshots, which must not be restored. A method that writes returns a *problem*: the system's error
+text if the write to the disk has failed, or "" after a success.
+
+A full disk does not end training: the state stays in memory and is stored later. Until then the
 agents' reports and the checkpoint directory keep generation numbers unique, because a coordinator
-always starts above both.  The agents' reports also repeat their newest withdrawn snapshots.
+always starts above both. The agents' reports also repeat their newest withdrawn snapshots.
 """
 
 from __future__ import annotations
@@ -80,7 +85,8 @@ class StateStore:
     def read(self, file: StateFile[_Value]) -> _Value | None:
         """Returns the file's validated content, or None if the file is missing.
 
-        An unreadable or damaged file counts as missing, unless ``file`` has a message for it.
+        An unreadable or damaged file also gives None. But if ``file`` defines an error message for
+        that case, :class:`RunDirectoryError` is raised with that message.
         """
         path = self.directory / file.name
         try:
@@ -95,7 +101,10 @@ class StateStore:
             return None
 
     def write(self, file: StateFile[_Value], value: _Value | None) -> str:
-        """Replaces the file atomically, or deletes it for None.  Blocks; returns the problem."""
+        """Writes ``value`` to the file atomically, or deletes the file if ``value`` is None.
+
+        It blocks, and returns the error text, or "" after a success.
+        """
         path = self.directory / file.name
         try:
             if value is None:
@@ -109,21 +118,25 @@ class StateStore:
         return ""
 
     def write_later(self, file: StateFile[_Value], value: _Value | None) -> None:
-        """Queues a :meth:`write`.  If it fails, the file stays as it is until the next write."""
+        """Queues a :meth:`write` in the background. A failure is not reported or retried."""
         self.queue.submit(partial(self.write, file, value))
 
     # ------------------------------------------------------------------ the recovery state
 
     @cached_property
     def recovery(self) -> RecoveryState:
-        """Returns the newest recovery state, also if the disk has not taken it yet.
+        """Returns the current recovery state, including changes that could not be written yet.
 
-        The first use reads the file.  In a coordinator, :meth:`import_log` is that first use.
+        The first access reads the file. In a coordinator, :meth:`import_log` makes that access.
         """
         return self.read(RECOVERY) or RecoveryState()
 
     def import_log(self, summary: RunSummary) -> None:
-        """Adds the recovery state that earlier releases have kept only in the event log."""
+        """Adds the logged withdrawn snapshots and published checkpoint to the recovery state.
+
+        Earlier releases kept these only in the log. The logged checkpoint is taken only if none is
+        stored, or if it is from a later generation than the stored one.
+        """
         logged = summary.published_key
         stored = self.recovery.published
         is_newer_generation = logged is not None and (stored is None or logged[0] > stored[0])
@@ -133,11 +146,18 @@ class StateStore:
     def record(
         self, *, withdrawn: Collection[VersionId] = (), published: VersionKey | None = None
     ) -> None:
-        """Stores more withdrawn snapshots, or the last published checkpoint.  Blocks."""
+        """Stores more ``withdrawn`` snapshots, or the last ``published`` checkpoint, or both.
+
+        It blocks while the state is written. Without arguments, it only repeats a failed write.
+        """
         self.update_recovery(lambda state: state.updated(withdrawn=withdrawn, published=published))
 
     def update_recovery(self, change: Callable[[RecoveryState], RecoveryState]) -> None:
-        """Applies ``change`` to the recovery state and stores it.  Blocks; any thread may call."""
+        """Replaces the recovery state with ``change(state)``, and writes it to the disk.
+
+        The write is skipped if nothing has changed and the last write has succeeded. Its error
+        text, or "", is left in ``recovery_problem``. This blocks, and any thread may call it.
+        """
         with self._recovery_lock:
             previous = self.recovery
             self.recovery = change(previous)
@@ -147,7 +167,11 @@ class StateStore:
     # ------------------------------------------------------------------ the membership state
 
     def open_generation_file(self) -> None:
-        """Opens or creates the generation number's file, which stays open until :meth:`close`."""
+        """Opens or creates the file of the generation number, and reads the number.
+
+        The file stays open until :meth:`close`. If it can't be used, :class:`RunDirectoryError` is
+        raised.
+        """
         path = self.directory / GENERATION_FILE
         try:
             self._generation_fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -169,9 +193,11 @@ class StateStore:
         os.close(directory_fd)
 
     def load_membership(self) -> MembershipHard | None:
-        """Returns the state that an earlier coordinator of the run has stored, if there was one.
+        """Returns the membership state that an earlier coordinator has stored, or None.
 
-        With etcd, this also merges etcd's recovery state into the directory's.
+        If the file of the generation number has a higher number, the result takes that number. With
+        etcd, the result may be etcd's copy, and etcd's recovery state is merged into the
+        directory's.
         """
         hard = self.read(MEMBERSHIP)
         if self._stored_generation > (hard.epoch if hard else 0):
@@ -183,9 +209,11 @@ class StateStore:
         return self._term.take_over(hard)
 
     def save_membership(self, hard: MembershipHard) -> str:
-        """Stores the membership state in etcd, then on the disk.  Blocks, and returns the problem.
+        """Stores the membership state in etcd, if the job uses etcd, and then on the disk.
 
-        This waits until etcd takes the state, and raises ``LeadershipLostError`` if the term ends.
+        It blocks until etcd has accepted the state, and raises ``LeadershipLostError`` if this
+        coordinator stops being the leader. Returns the disk's error text, or "" after a success.
+        :meth:`retry` repeats a failed write to the disk.
         """
         if self._term is not None:
             self._term.save(hard, self.recovery)
@@ -215,7 +243,10 @@ class StateStore:
         return ""
 
     def retry(self) -> str:
-        """Repeats failed writes of the recovery and membership state, and returns the problem."""
+        """Repeats failed writes of the recovery state and the membership state.
+
+        Returns the error text of a write that still fails, or "" if both are on the disk.
+        """
         if self.recovery_problem:
             self.record()
         recovery_problem = self.recovery_problem

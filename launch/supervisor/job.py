@@ -1,13 +1,17 @@
 """The supervisor of a job: runs the coordinator and this host's agents, and prints their events.
 
-It makes no decisions about training.  It holds the coordinator's listening socket, so a restarted
-coordinator has the same port.  It replaces a dead agent under a new incarnation number and forwards
-stop signals.  A host that joins another host's coordinator starts nothing until it is accepted, and
-saves and exits if that coordinator stays unreachable.  With ``launch.drain``, such a host passes
-SIGTERM to its agent alone, and exits when the coordinator has dismissed the agent.  With
-``store=etcd`` every host runs a coordinator process, and joins whichever is elected.
+The supervisor makes no decisions about training. It holds the coordinator's listening socket, so a
+restarted coordinator has the same port. It forwards stop signals, and replaces a dead agent under a
+new *incarnation* number, which tells the new agent from earlier ones of its node.
 
-A cloud's notice drains or stops in the same ways, but by its own deadline.
+A host that joins another host's coordinator starts nothing until it is accepted. If that
+coordinator stays unreachable, the host saves and exits. With ``launch.drain``, SIGTERM *drains*
+such a host: the supervisor passes the signal only to its agent, and exits when the coordinator has
+dismissed the agent. With ``store=etcd`` every host runs a coordinator process, and joins whichever
+is elected.
+
+A cloud's preemption notice also drains the node or stops the job, with the deadline that the notice
+gives.
 """
 
 from __future__ import annotations
@@ -99,12 +103,16 @@ from ftrain.recovery.protocol.membership.records import (
 from ftrain.snapshot.protocol.rescue import RESCUE_S_MAX
 
 USAGE = 2
-# With these an agent ends only when the job is over.
+# An agent exits with one of these codes only when the job is over.
 _FINAL_CODES = (0, EXIT_SAVED, EXIT_STOPPED, EXIT_FORCED)
-_GRACE_AFTER_END_S = 5.0  # for agents to end their ranks and themselves, once the job is over
-_END_NOTICE_S = 0.3  # for the coordinator's notice that the job is over, when an agent was faster
-_COORDINATOR_LEASES = 2  # of silence, until it is replaced: nobody needs its memory
-_AGENT_LEASES = 12  # ... an agent's node loses its memory with it
+# Once the job is over, the agents get this long to end their ranks and themselves.
+_GRACE_AFTER_END_S = 5.0
+# After an agent's exit, the coordinator's notice that the job is over gets this long to arrive.
+_END_NOTICE_S = 0.3
+# A process is replaced after this many node leases without a heartbeat. An agent gets longer,
+# because its node's snapshots are lost with it, whereas nobody needs the coordinator's memory.
+_COORDINATOR_LEASES = 2
+_AGENT_LEASES = 12
 _RESIGN_S = 3.0
 _STATUS_POLL_S = 1.0
 _STATUS_READ_S = 30.0
@@ -112,9 +120,11 @@ _RELAY_BYTES = 1 << 16
 _REJOIN_KEY = "launch.rejoin_timeout_s"
 _OWN_COORDINATOR = "the coordinator on this host, which checkpoints and restarts need"
 _SLOW_EXITS = "waiting for the ranks to release memory or write core files; Ctrl-C ends the wait"
-_STOP_REJOIN_S_MIN = 5.0  # for the coordinator to come back during a stop
+# During a stop, the coordinator gets at least this long to come back.
+_STOP_REJOIN_S_MIN = 5.0
 _REPEAT_NOTICE_S = 0.5
-_SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGHUP)  # that a preempted machine sends as it ends
+# A preempted machine sends these signals as it shuts down.
+_SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
 @dataclass(slots=True)
@@ -123,7 +133,8 @@ class _Outage:
 
     since_s: float
     limit_s: float
-    key: str  # the setting of the limit
+    # This is the configuration key that sets the limit.
+    key: str
 
 
 @dataclass(slots=True)
@@ -134,7 +145,7 @@ class _PendingMessages:
     stop: StopRequest | None = None
 
     def messages(self) -> list[NodeGone | StopRequest]:
-        """Everything, oldest first."""
+        """Returns the reports of lost agents, oldest first, followed by the stop request if any."""
         return [*self.gone, *([self.stop] if self.stop is not None else [])]
 
 
@@ -150,7 +161,11 @@ class JobSupervisor:
         listener: socket.socket | None,
         scheduled: SchedulerJob,
     ) -> None:
-        """``listener`` is the socket of this host's coordinator; None if it runs none."""
+        """Sets up the supervisor; :meth:`run` starts the processes.
+
+        ``listener`` is the listening socket for this host's coordinator, or None if this host runs
+        no coordinator.
+        """
         require_runnable(job.config.detection.health_command)
         self._job = job
         self._job_path = job_path
@@ -169,34 +184,42 @@ class JobSupervisor:
         self._channel: Channel | None = None
         self._pending = _PendingMessages()
         self._waits = HostWaits(directory.path, lambda text: console.line(f"ftrain: {text}"))
-        self._relays: list[tuple[int, int, int]] = []  # (reading end, writing end, whose place)
-        self._out: int | None = None  # where agents and ranks print; None: where we do
+        # Each relay is a pipe's reading end, its writing end, and the descriptor that it replaces.
+        self._relays: list[tuple[int, int, int]] = []
+        # Agents and ranks print to these descriptors. With None, they inherit the supervisor's.
+        self._out: int | None = None
         self._err: int | None = None
-        self._incarnation = 0  # newest that an agent got
-        self._mark = ""  # of the launch that was joined
+        self._incarnation = 0  # the newest number that an agent has got
+        self._mark = ""  # identifies the launch that this host has joined
         self._shares_directory = True
         self._draining = False
-        self._notice: CloudNotice | None = None  # the first that this host has acted on
+        self._notice: CloudNotice | None = None  # the first notice that this host has acted on
         self._grace_s = job.config.launch.stop_grace_s  # or the period of that notice
         self._unsent: list[Notice | SaveRequest] = []
         self._stop_deadline_s = 0.0  # monotonic; under Slurm it may be after the grace period
         self._exit_by_s = math.inf  # after a signal, slow ranks are not waited for beyond this
         self._joins = listener is None or job.election is not None  # the job can outlive this host
         self._admitted = self._giving_up = False
-        self._host_only = False  # it has given up, but the job may go on
+        self._host_only = False  # this host has given up, but the job may go on
         self._rescue_text = ""  # what came of the save without a coordinator
-        self._epoch = 0  # of this host's last ranks, once it has given up
+        # Once this host has given up, this is the generation of its last ranks.
+        self._epoch = 0
         self._coordinator: Service | None = None
         self.saw_end = False
         self.interrupted = False  # by Ctrl-C or `ftrain stop`
         self.repeats = False  # the job has ended with a failure that other hosts would repeat
-        self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
+        # A host that joins learns the launch's id from the notice that the job is over.
+        self.launch = "" if self._joins else launch_id(job_path)
         checkpoint = job.config.checkpoint
         self._download = DownloadWatch(checkpoint, Path(checkpoint.dir), console.line)
         self.led_last = not self._joins  # this host's coordinator ended the job
 
     async def run(self, metrics: socket.socket | None = None) -> int:
-        """Run the job to its end; returns the exit code, with every process gone."""
+        """Runs this host's processes until the job ends, and returns the exit code.
+
+        All child processes are gone when it returns. ``metrics`` is the listening socket for the
+        Prometheus exporter, or None for no exporter.
+        """
         code = EXIT_FAILED
         try:
             async with self._processes.running(self._stop):
@@ -216,7 +239,8 @@ class JobSupervisor:
                     self._processes.spawn(watch.run())
                 code = await self._processes.exit_code
                 self._report_end(code)
-                await self._record_end(code)  # before another host can be elected
+                # The end is recorded before another host can be elected.
+                await self._record_end(code)
                 if not self.led_last:
                     await self._leave_election()
                 if code != EXIT_FORCED:  # agents stop their ranks, then exit
@@ -233,9 +257,11 @@ class JobSupervisor:
         return code
 
     async def _await_agents(self) -> None:
-        """Wait for the agents, and for longer while their ranks dump core or release memory.
+        """Waits for the agents to exit, for a few seconds after the end of the job.
 
-        Killing an agent would cut off a core file, and the next job may need that memory.
+        The wait is extended while their ranks make progress in dumping core or releasing memory, up
+        to the deadline of a stop. Killing an agent would cut off a core file, and the next job may
+        need that memory.
         """
         await wait_until(lambda: not any(a.alive for a in self._agents), _END_NOTICE_S)
         timeout_s = self._job.config.detection.stop_timeout_s
@@ -311,7 +337,10 @@ class JobSupervisor:
                 self._processes.fail(crash_loop, USAGE if code == USAGE else EXIT_FAILED)
 
     async def _leave_election(self) -> None:
-        """Have the coordinator resign, so that nobody waits for its lease to expire."""
+        """Stops this host's coordinator and waits briefly for its exit, if the job uses etcd.
+
+        The coordinator resigns as it exits, so that no other host waits for its lease to expire.
+        """
         service = self._coordinator
         if service is not None and self._job.election is not None:
             service.stop(END_SIGNAL)
@@ -319,7 +348,9 @@ class JobSupervisor:
 
     def _start_nodes(self) -> None:
         self._status.start()
-        local = len(self._local_nodes()) == self._job.all_nodes  # other hosts would see a hang
+        # A debugger gets the terminal only if all nodes are local, because other hosts would take
+        # the stopped rank for a hang.
+        local = len(self._local_nodes()) == self._job.all_nodes
         environment = {
             RELAYED_VARIABLE: " ".join(str(fd) for _, _, fd in self._relays),
             TERMINAL_VARIABLE: self._console.terminal if local else "",
@@ -341,8 +372,11 @@ class JobSupervisor:
             self._processes.spawn(self._run_injector())
 
     def _next_incarnation(self) -> int:
-        """A number that no agent of this job had before.  It comes from the clock, so it needs no
-        agreement between hosts and survives the loss of the run directory."""
+        """Returns an incarnation number for a new agent, higher than all earlier ones here.
+
+        The number comes from the clock, so it needs no agreement between hosts and survives the
+        loss of the run directory.
+        """
         self._incarnation = max(self._incarnation + 1, time.time_ns())
         return self._incarnation
 
@@ -382,7 +416,11 @@ class JobSupervisor:
             self._console.line(f"ftrain: the fault injector ended: {child.ended}", "warning")
 
     def _warn_missed_faults(self) -> None:
-        """Warn of faults scheduled after the end of the run, which must not look survived."""
+        """Warns of scheduled faults that were not injected before the run ended.
+
+        Otherwise the run would seem to have survived them. It warns only if all nodes are on this
+        host.
+        """
         injector = self._injector.child if self._injector is not None else None
         if injector is None or len(self._local_nodes()) < self._job.all_nodes:
             return  # other hosts' injectors have done their part
@@ -401,7 +439,7 @@ class JobSupervisor:
         left_s = 0.0 if interrupt and self._processes.finished else grace_s
         self._exit_by_s = min(self._exit_by_s, time.monotonic() + left_s)
         if self._processes.finished:
-            return  # how it ended is said
+            return  # the job's end has already been reported
         if self._notice is not None and number in _SHUTDOWN_SIGNALS:
             return  # the drain or the stop is under way, and only its deadline may have moved
         if self._pending.stop is not None:
@@ -425,7 +463,11 @@ class JobSupervisor:
         self._processes.spawn(self._stop_limit(grace_s))
 
     def _drain(self) -> None:
-        """The coordinator decides whether a spare takes over or the whole job stops."""
+        """Drains this node: forwards SIGTERM to the agent, and starts a time limit.
+
+        The coordinator then decides whether a spare takes over or the whole job stops. If the agent
+        is not running, the supervisor exits at once. A second call does nothing.
+        """
         (agent,) = self._agents
         if self._draining:
             return
@@ -440,7 +482,12 @@ class JobSupervisor:
         self._processes.spawn(self._stop_limit(grace_s, "this node was not drained"))
 
     def _stop_by_user(self) -> None:
-        """``ftrain stop`` stops the whole job, also in a drain, and makes another stop final."""
+        """Handles ``ftrain stop``: asks the coordinator to save and stop the whole job.
+
+        This also applies while the node is being drained. If the job is already stopping or has
+        ended, the stop now counts as the user's, which changes the exit code. A host that
+        has not joined a job yet just exits.
+        """
         if self._scheduled.stopped_by_user:
             return
         self._scheduled.stopped_by_user = True
@@ -492,7 +539,11 @@ class JobSupervisor:
     # ------------------------------------------------------------------ the cloud's notices
 
     def _tell(self, text: str, data: SpotData) -> None:
-        """Have the coordinator report what this host has heard.  An early warning also saves."""
+        """Sends news from the cloud's notice service to the coordinator, which reports it.
+
+        For an early warning of a preemption, it also requests a checkpoint. The messages are queued
+        until this host has agents and a connection to the coordinator.
+        """
         self._unsent.append(spot_notice(text, data))
         if data.status == "warning":
             self._unsent.append(SaveRequest(data.cause))
@@ -503,7 +554,11 @@ class JobSupervisor:
             del self._unsent[0]
 
     def _preempt(self, notice: CloudNotice) -> None:
-        """Drain this node if the job may go on without it, or else stop the job."""
+        """Handles a cloud's preemption notice: drains this node, or saves and stops the job.
+
+        It drains if the job can outlive this host, and has spares or is elastic. If no agent runs
+        here, the supervisor exits at once. A later notice can only bring the deadline forward.
+        """
         self._exit_by_s = min(self._exit_by_s, notice.deadline_s)
         if self._notice is not None or self._processes.finished:
             return
@@ -527,7 +582,11 @@ class JobSupervisor:
         self._processes.spawn(self._stop_limit(limit_s, failure))
 
     async def _repeat_notice(self, cause: str, *, stops_job: bool) -> None:
-        """The coordinator may be replaced, its ticks may lag, and the deadline may come closer."""
+        """Keeps telling the coordinator of the preemption and the time left, until the end.
+
+        Once is not enough: the coordinator may be replaced, its ticks may lag, and the deadline may
+        come closer. ``stops_job`` is false if only this node is drained.
+        """
         node = self._job.config.launch.node_rank
         while not self._processes.finished:
             left_s = max(0.0, self._exit_by_s - time.monotonic())
@@ -545,10 +604,11 @@ class JobSupervisor:
             self._pending.gone.append(message)
         else:
             self._pending.stop = message
-        self._post(message)  # and again on the next connection
+        # The message is sent now if possible, and again on every later connection.
+        self._post(message)
 
     def _post(self, message: object) -> bool:
-        """Send a message if there is a connection; returns whether there was one."""
+        """Sends a message to the coordinator; returns False if there is no working connection."""
         if self._channel is not None and not self._channel.closed:
             with suppress(FtrainError):
                 self._channel.post(message)
@@ -556,7 +616,12 @@ class JobSupervisor:
         return False
 
     async def _follow_coordinator(self) -> None:
-        """Stay connected to the coordinator and print what it says, until the job is over."""
+        """Keeps a connection to the coordinator and handles its messages, until the job is over.
+
+        It reconnects after a lost connection, and sends the pending messages again. While
+        disconnected, a host that joins exits if another host has recorded the job's end, and gives
+        up after a timeout. A failed authentication ends the launch.
+        """
         launch = self._job.config.launch
         identity = Identity(self._job.run_id, "front", launch.node_rank, os.getpid())
         loop = asyncio.get_running_loop()
@@ -578,7 +643,7 @@ class JobSupervisor:
                 self._processes.fail(str(error), error.exit_code)
                 return
             except FtrainError:
-                pass  # it is being restarted, or not up yet
+                pass  # the coordinator is being restarted, or is not up yet
             finally:
                 if self._channel is not None:
                     self._channel = None
@@ -599,7 +664,11 @@ class JobSupervisor:
             pause_s = min(pause_s * 2, 0.5)
 
     def _recorded_end(self) -> RecordedEnd | None:
-        """The end that another host has recorded.  After a user's stop, this host still saves."""
+        """Returns the job's end as another host has recorded it, or None if none is recorded.
+
+        If the user has stopped the job, it starts that stop on this host and also returns None, so
+        that this host still saves before it exits.
+        """
         end = self._scheduled.recorded_end()
         if end is not None and end.by_user:
             self._stop_by_user()
@@ -613,7 +682,12 @@ class JobSupervisor:
         return details.added_to(replace(join_request(job), returning=self._admitted))
 
     def _waited_enough(self, outage: _Outage, now_s: float) -> bool:
-        """The coordinator is not there: say so, and give up after a while."""
+        """Returns whether the coordinator has been unreachable for long enough to give up.
+
+        If so, it prints an error; otherwise it updates the status that says what this host waits
+        for. The limit is shorter during a stop or a drain. Before the first connection, the time
+        does not count while a checkpoint is being downloaded.
+        """
         where, limit_s, key = coordinator_address(self._job), outage.limit_s, outage.key
         if not self._served and self._download.alive():
             outage.since_s = now_s
@@ -640,7 +714,12 @@ class JobSupervisor:
         return False
 
     async def _give_up(self, outage: _Outage) -> None:
-        """Have the agent save what the surviving nodes hold, and exit as it does."""
+        """Ends this host's launch because the coordinator has stayed unreachable.
+
+        If snapshots and checkpoints are enabled, the agent first saves the newest snapshot together
+        with the other surviving nodes. The exit code is ``EXIT_SAVED`` if that succeeds, and
+        ``EXIT_FAILED`` otherwise. A spare takes its exit code from the other hosts.
+        """
         self._giving_up, config, code = True, self._job.config, EXIT_FAILED
         was_spare = False
         await self._leave_election()
@@ -669,17 +748,22 @@ class JobSupervisor:
         self._processes.finish(code)
 
     def _surviving_coordinator(self, outage: _Outage) -> str:
-        """The host of a coordinator that has reported during the outage's second half; else ""."""
+        """Returns the name of another host whose coordinator still runs, or "" if there is none.
+
+        It reads the hosts' status files, and counts only those from the second half of the outage.
+        """
         age_s_max = (asyncio.get_running_loop().time() - outage.since_s) / 2
         node = self._job.config.launch.node_rank
         return briefly(partial(other_coordinator, self._directory.path, node, age_s_max), "")
 
     async def _members_exit_code(self, outage: _Outage) -> int:
-        """What a spare exits with: the job's code, from the status files of the hosts that save.
+        """Waits for the other hosts to save and exit; returns the exit code for this spare.
 
-        If it can't learn that, it has lost nothing and may be launched again, so the code is 75.
+        The code comes from their status files. If it can't be learned, the result is ``EXIT_SAVED``
+        (75), because a spare has lost nothing and may be launched again.
         """
-        self._status.end(EXIT_SAVED, "", job_over=False)  # so that spares don't wait for each other
+        # This host reports its own end first, so that spares don't wait for each other.
+        self._status.end(EXIT_SAVED, "", job_over=False)
         since_s = time.time() - (asyncio.get_running_loop().time() - outage.since_s)
         node = self._job.config.launch.node_rank
         read = partial(exit_code_of_others, self._directory.path, node, since_s)
@@ -704,9 +788,15 @@ class JobSupervisor:
         return file if file and file.incarnation == self._incarnation else None
 
     async def _join(self, answer: JoinAnswer, bucket: JobBucket | None, channel: Channel) -> None:
-        """The coordinator knows who we are: start this host's node, or say what is in the way."""
+        """Handles the answer to this host's join request, and starts the agent if none runs yet.
+
+        The launch fails with a usage error if the coordinator has refused the host, or if the check
+        of the checkpoint directory fails. If the coordinator has sent a ``bucket``, it is told
+        whether this host shares its directory.
+        """
         why = answer.refused
-        if not why and answer.mark != self._mark:  # of another launch than the one we joined
+        # The directory is checked only if this host has not joined this launch before.
+        if not why and answer.mark != self._mark:
             try:
                 self._shares_directory = await check_directory(self._job, answer, bucket)
             except FtrainError as error:
@@ -718,7 +808,8 @@ class JobSupervisor:
         if bucket is not None:
             channel.post(DirectoryCheck(self._shares_directory))
         if not self._agents:
-            self._incarnation = answer.incarnation  # also if this host's clock was set back
+            # New numbers continue from the coordinator's, even if this host's clock was set back.
+            self._incarnation = answer.incarnation
             self._start_nodes()
             self._send_unsent()
 
@@ -761,8 +852,12 @@ class JobSupervisor:
     # ------------------------------------------------------------------ the ranks' output
 
     def _relay(self, fd: int) -> int | None:
-        """On a terminal the ranks' output comes through us, so that it and the progress line do not
-        write over each other; otherwise the agents inherit ours."""
+        """Creates a pipe whose data the console copies to ``fd``, and returns its writing end.
+
+        Agents and ranks print to that pipe, so that their output and the progress line don't
+        overwrite each other. The result is None if ``fd`` is no terminal or the console has no
+        progress line; the agents then inherit ``fd``.
+        """
         if not (self._console.in_place and os.isatty(fd)):
             return None
         reading, writing = os.pipe2(os.O_CLOEXEC)

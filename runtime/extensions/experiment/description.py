@@ -1,4 +1,11 @@
-"""Turns live values into a description: a short text for each name, equal in every process."""
+"""Describes a training's settings and code, so that two launches can be compared.
+
+A *description* maps dotted names to short texts, and is equal in every process with the same
+settings. A text is the value itself, a digest, or ``UNKNOWN`` for a value that must not be
+compared, such as the current time or a job id. A value *counts* if it is part of the description. A
+*harmless* setting is one whose name shows that it can't change the trained weights, and it does not
+count.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +60,10 @@ _NAMES_MAX = 4096
 # The width is that of a mapping or an object with a name for each part.  The totals are for the
 # long sequences and the arrays that one description reads in full.
 _BUDGET = Budget(depth=6, width=512, items=1 << 20, nbytes=1 << 30)
-_ITEMS_MAX = 16  # of a sequence with a name for each
-_SAMPLE_MAX = 1024  # of a larger one, for its digest
+# In a sequence of up to this many items, each item can get a name of its own.
+_ITEMS_MAX = 16
+# This many items are sampled for the digest of a larger sequence or mapping.
+_SAMPLE_MAX = 1024
 _SHOWN_MAX = 28  # characters
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
 _ITEMS_PER_PART = 8  # an array or a container in a long sequence takes as long as so many numbers
@@ -67,7 +76,7 @@ _ABSENT = object()
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Settings:
-    """Stands for an object whose attributes count, whatever its class is."""
+    """Wraps an object so that a description includes its attributes, whatever its class is."""
 
     owner: object
     without: Collection[str] = ()  # names of attributes
@@ -75,16 +84,20 @@ class Settings:
 
 
 class Description:
-    """Collects the texts.  Functions of the script count by their code and by what that reads.
+    """Builds a description: the ``add`` methods collect values, and :meth:`texts` returns it.
+
+    A function of the script is described by a digest of its code, and by the variables that it
+    reads.
 
     Args:
-        output: the trainer's folder.  Paths in it don't count.
-        selects: see :func:`is_harmless`.
+        output: the trainer's output folder. Paths inside it are not compared.
+        selects: whether evaluations decide when the trainer stops or which weights it keeps. If so,
+            the settings and functions for evaluation count too.
         skipped: the ids of objects that don't count.
-        shows_text: short strings are stored as they are.  Checkpoints get shared, so that is only
-            for settings that their library saves too.
+        shows_text: whether short strings are stored as they are, instead of as digests. Checkpoints
+            get shared, so this is only for settings that their library saves too.
         reads_code: False leaves out the script's functions, whose files are slow to parse.
-        released: describe as version 0.5.0 did, to compare with its records.
+        released: whether to describe values as version 0.5.0 did, to compare with its records.
     """
 
     def __init__(
@@ -99,7 +112,7 @@ class Description:
     ) -> None:
         self.shows_text = shows_text
         self.reads_arrays = True
-        self.code_prefix = ""  # of the names of code and of what it reads
+        self.code_prefix = ""  # begins the names of code, and of the variables that code reads
         self.reads: dict[str, tuple[str, Read]] = {}  # by name: the module whose code reads it
         self._output = output
         self._selects = selects
@@ -115,7 +128,11 @@ class Description:
         self._written: dict[type, set[str]] = {}
 
     def texts(self) -> dict[str, str]:
-        """The description.  It waits for a GPU if that holds one of the arrays."""
+        """Returns the description, with one text for each name.
+
+        Several different texts for one name are merged into a digest. Arrays that were not hashed
+        whole are sampled now, which waits for a GPU if one of them is there.
+        """
         arrays, self._arrays = self._arrays, []
         readings = Walker((), _ARRAY_BUDGET).of_each(one for _, one in arrays) if arrays else []
         for (name, _), reading in zip(arrays, readings, strict=True):
@@ -123,18 +140,29 @@ class Description:
         return {_printable(name): _merged(texts) for name, texts in self._texts.items()}
 
     def add_text(self, name: str, text: str) -> None:
-        """Add a text.  A name may get several, as an attribute of many modules does."""
+        """Adds ``text`` under ``name``. A new name is ignored once there are too many names.
+
+        A name may get several texts, as an attribute of many modules does.
+        """
         if name in self._texts or len(self._texts) < _NAMES_MAX:
             self._texts.setdefault(name, []).append(text)
 
     def add_all(self, prefix: str, values: Mapping[Any, Any], depth: int = 0) -> None:
-        """Add the items of a mapping, other than the harmless ones."""
+        """Adds each item of a mapping under the name ``prefix + key``, except harmless ones.
+
+        It takes a limited number of items. ``depth`` is their level of nesting.
+        """
         for key in list(islice(values, _BUDGET.width)):
             if not is_harmless(str(key), selects=self._selects):
                 self.add(f"{prefix}{key}", _item(values, key), depth)
 
     def add(self, name: str, value: Any, depth: int = 0) -> None:
-        """Add a value and its parts."""
+        """Describes ``value`` under ``name``, and its items or attributes under ``name.key``.
+
+        A function of the script also adds its code. Parameters, Python modules, and objects that
+        were skipped or already described add nothing. ``depth`` is the value's level of nesting,
+        which is limited.
+        """
         if isinstance(value, str | os.PathLike) and Rules.PATH_SETTING.search(name):
             value = _absolute(os.fsdecode(value))
         if (text := self._plain(value)) is not None:
@@ -171,9 +199,12 @@ class Description:
             self._add_object(name, value, depth + 1)
 
     def settings_of(self, owner: Any) -> dict[str, Any]:
-        """The attributes of an object that are neither private nor written by its methods.
+        """Returns the attributes of ``owner`` that are settings rather than changing state.
 
-        It adds the code of the object's class, if that is the script's.
+        It leaves out attributes that the script's methods write or that ``ftrain.keep()`` saves,
+        and those of ``nn.Module`` itself. Private attributes are left out too, except for numbers
+        in the script's own classes. As a side effect, it adds the code of the object's methods to
+        the description, if the script defines them.
         """
         written = self._add_class(owner)
         is_own = is_scripts(module_of(type(owner)))
@@ -187,12 +218,17 @@ class Description:
         }
 
     def skip(self, value: object) -> None:
-        """Leave this object out from now on."""
+        """Makes later calls of :meth:`add` ignore this object, wherever they find it."""
         self._seen.add(id(value))
         self._alive.append(value)
 
     def add_code(self, name: str, code: Code, module: str, variables: Mapping[str, Any]) -> None:
-        """Add the digest of some code, and the ``variables`` that it reads."""
+        """Adds the digest of ``code`` under ``name``, and the values of the variables it reads.
+
+        ``variables`` holds the variables that the code can see, and ``module`` names the code's
+        module. Each added variable is also noted in ``reads``. Harmless variables, and functions
+        that only report, are left out.
+        """
         if code.digest:
             self.add_text(self.code_prefix + name, DIGEST + code.digest)
         for read in code.reads:
@@ -215,9 +251,11 @@ class Description:
     # ---- kinds of values
 
     def _plain(self, value: Any, *, is_data: bool = False) -> str | None:
-        """The text of a value without parts; None for any other.
+        """Returns the text for a scalar, a string or a path, and None for any other value.
 
-        ``is_data``: it is one of many, which may equal a job's id by chance.
+        The text is ``UNKNOWN`` for a device, and for a number that looks like the current time or
+        equals a job id. ``is_data`` turns the test for job ids off, because one of many data values
+        may equal an id by chance.
         """
         ids = () if is_data else self._job_ids
         if isinstance(value, Enum):
@@ -247,7 +285,11 @@ class Description:
 
     @functools.cached_property
     def _inside(self) -> str:
-        """How the paths in the output folder begin.  It may be the folder of all else too."""
+        """Returns the prefix of the paths that are inside the output folder, and so don't count.
+
+        If the output folder contains the working directory, it may hold the inputs too. The result
+        is then a NUL character, which no path begins with.
+        """
         is_shared = f"{os.getcwd()}/".startswith(os.path.join(self._output, ""))
         return "\0" if is_shared else f"{self._output}/"
 
@@ -324,7 +366,11 @@ class Description:
             self._arrays.append((name, value))
 
     def _hashed(self, array: Any) -> str:
-        """The digest of a whole array; "" if it is not in this host's memory, or is too large."""
+        """Returns the digest of a whole array or tensor, and charges its size to the budget.
+
+        The result is "" if the array is not plain data in CPU memory, if it exceeds the remaining
+        budget, or if the description is that of version 0.5.0 (``released``).
+        """
         if self._released or not _is_in_memory(array) or array.nbytes > self._left.nbytes:
             return ""
         self._left.nbytes -= array.nbytes
@@ -338,7 +384,11 @@ class Description:
         self.add_text(name, ARRAY + text if arrays else DIGEST + text)
 
     def _contents(self, value: Any, arrays: list[object], depth: int) -> str:
-        """A text for the plain values and arrays in some data.  It notes those in ``arrays``."""
+        """Returns the text that one item of a long sequence contributes to the sequence's digest.
+
+        A number or a string gives its own text, and an array or a container gives a digest. An item
+        that does not count gives "". Each array that counts is also appended to ``arrays``.
+        """
         if type(value) in (int, float):
             return str(value)
         if isinstance(value, str | os.PathLike):
@@ -381,7 +431,7 @@ class Description:
         return digest.hexdigest()[:8]
 
     def _folder(self, path: str) -> str:
-        """The text of a folder, which many files of a dataset share."""
+        """Returns the text for a folder's path, cached because many data files share a folder."""
         if path not in self._folders:
             self._folders[path] = self._text(path, self._job_ids)
         return self._folders[path]
@@ -389,7 +439,11 @@ class Description:
     # ---- the script's code
 
     def _only_reports(self, name: str) -> bool:
-        """Whether a function of this name evaluates or plots, without a say in the result."""
+        """Returns whether a function's name suggests that it can't affect the trained weights.
+
+        That holds for names of reporting functions, and for names of evaluating functions unless
+        evaluations select the result (``selects``).
+        """
         found = words(name)
         return bool(
             found & Rules.REPORTING_FUNCTIONS
@@ -402,7 +456,10 @@ class Description:
         return function if is_read else None
 
     def _optimizes(self, value: Any) -> bool:
-        """Whether it is a function of the script that trains, whatever its name says."""
+        """Returns whether ``value`` is a script's function that calls ``backward`` or ``step()``.
+
+        Such a function counts even if its name suggests that it only reports.
+        """
         function = None if self._released else self._own_function(value)
         nodes = definitions_of(function) if function else ()
         return any(optimizes(one) for node in nodes for one in nodes_in(node))
@@ -419,7 +476,10 @@ class Description:
         return code
 
     def _add_class(self, owner: object) -> set[str]:
-        """Add the script's methods that may train.  Returns the attributes that they write."""
+        """Adds the code of ``owner``'s methods, if the script defines them and they may train.
+
+        Returns the names of the attributes that those methods write. Each class is processed once.
+        """
         kind = type(owner)
         if kind not in self._written:
             self._written[kind] = set()
@@ -447,7 +507,10 @@ def _is_own(function: Any) -> bool:
 
 
 def is_a(value: object, *names: str) -> bool:
-    """Whether its class or a base has one of these names, so that no library must be imported."""
+    """Returns whether the class of ``value``, or one of its bases, has one of these ``names``.
+
+    Unlike ``isinstance``, this does not need the library that defines the class to be imported.
+    """
     return any(one.__name__ in names for one in classes(type(value)))
 
 
@@ -456,7 +519,7 @@ def _is_sequence(value: Any) -> bool:
 
 
 def _is_in_memory(array: Any) -> bool:
-    """Whether its elements are plain bytes that can be read without a disk or a GPU."""
+    """Returns whether an array holds plain bytes that can be read without a disk or a GPU."""
     if type(array) is torch.Tensor:
         return array.is_cpu and is_plain(array) and not array.is_mkldnn and has_memory(array)
     if type(array) is not np.ndarray or isinstance(array.base, np.memmap):
@@ -465,7 +528,10 @@ def _is_in_memory(array: Any) -> bool:
 
 
 def _hash_elements(digest: xxhash.xxh3_64, array: Any) -> None:
-    """Add the elements in their order.  Those that are not contiguous are copied in pieces."""
+    """Feeds the bytes of an array or a tensor into ``digest``, in row-major order.
+
+    A large array that is not contiguous is copied in pieces, to limit the extra memory.
+    """
     is_tensor = isinstance(array, torch.Tensor)
     is_contiguous = array.is_contiguous() if is_tensor else array.flags.c_contiguous
     if not is_contiguous and array.nbytes > _COPY_BYTES_MAX:
@@ -480,7 +546,11 @@ def _hash_elements(digest: xxhash.xxh3_64, array: Any) -> None:
 
 
 def _is_mapping(value: Any) -> bool:
-    """Other mappings may load their items, as a file's or a database's do."""
+    """Returns whether ``value`` is a dict, a ``UserDict`` or OmegaConf's ``DictConfig``.
+
+    Other mappings are excluded, because reading their items may load them from a file or a
+    database.
+    """
     return isinstance(value, dict | UserDict) or is_a(value, "DictConfig")
 
 
@@ -492,7 +562,13 @@ def _item(values: Mapping[Any, Any], key: Any) -> Any:
 
 
 def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tuple[int, Any]:
-    """Follow the steps as far as no code of the script runs: how many, and to which value."""
+    """Follows the attribute names or keys ``steps`` from ``value``, without running script code.
+
+    Returns the number of steps that it could follow, and the value that they lead to. That value is
+    ``_ABSENT`` if it must not be described: a library's global, ``os.environ`` as a whole, an
+    attribute that ``ftrain.keep()`` saves, or an attribute of an object whose id is in ``skipped``.
+    A missing key or environment variable gives None.
+    """
     used = 0
     for step in steps:
         if _is_environment(value):
@@ -520,7 +596,10 @@ def _is_environment(value: Any) -> bool:
 
 
 def _absolute(path: str) -> str:
-    """One spelling of a path.  It need not exist, since the first launch may create it."""
+    """Returns ``path`` as an absolute path, or unchanged if it does not look like a file path.
+
+    The path need not exist, since the first launch may create it.
+    """
     return os.path.abspath(path) if _PATH.fullmatch(path) else path
 
 
@@ -530,7 +609,10 @@ def _without_host(text: str) -> str:
 
 
 def _digest(texts: Iterable[str]) -> str:
-    """32 bits, too few to confirm a guessed secret for certain."""
+    """Returns the prefix ``DIGEST`` followed by a 32-bit hash of ``texts``.
+
+    The hash is kept too short to confirm a guessed secret for certain.
+    """
     return DIGEST + xxhash.xxh32_hexdigest(ascii(list(texts)).encode())
 
 

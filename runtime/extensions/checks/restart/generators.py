@@ -1,7 +1,8 @@
 """Finds the random number generators that libraries hold, in their objects and in their globals.
 
-It follows references from known objects.  ``gc.get_objects()`` would also return tuples that other
-threads are still filling, which then fail.
+The restart check uses them to notice a generator whose state was not restored. The search follows
+references from known objects, the *roots*. It avoids ``gc.get_objects()``, which would also return
+tuples that other threads are still filling, and would make those threads fail.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ from ftrain.runtime.script.walk import Walk
 
 # The budget for each root.  A wider container holds data.
 _BUDGET = Budget(depth=9, width=256)
-# The search finishes the root, or the level below a root, at which it exceeds these.
+# These limits are soft: the search still finishes the current root, or the current level below it.
 _OBJECTS_MAX = 50_000
 _OBJECTS_PER_ROOT_MAX = 2000
 _HOLDER_ITEMS_MAX = 1 << 14  # of an object that is also a container, such as an OrderedDict
 _GENERATORS_MAX = 256
-# They are large, and training draws from no generator in their globals but the default ones.
+# The globals of these packages are not searched. The packages are large, and training draws from no
+# generator in their globals but the default ones.
 _NOT_SEARCHED = {"ftrain", "torch", "numpy", "scipy", "sympy", "mpmath", "networkx", "pandas"}
 _NOT_SEARCHED |= {"pyarrow", "transformers", "hydra", "omegaconf", *sys.stdlib_module_names}
 _STANDARD_HOLDERS = {"cell", "method", "partial", "OrderedDict", "defaultdict", "SimpleNamespace"}
@@ -58,11 +60,14 @@ class _Kind(Enum):
 def find_generators(
     roots: Iterable[tuple[str, Any]], skipped: Iterable[int]
 ) -> dict[int, tuple[str, Any]]:
-    """The generators by id, each with the name of the root or the global that leads to it.
+    """Searches ``roots`` and the globals of imported libraries for random number generators.
 
-    The default generators are left out, since every snapshot holds them.
+    ``roots`` are (name, object) pairs, and ``skipped`` has the ids of objects to ignore. The result
+    maps each generator's id to (name, generator), where the name is that of the root or global that
+    leads to it. The default generators are left out, since every snapshot holds them. The search is
+    bounded, so it may miss generators.
     """
-    numpys: Any = np.random  # whose stubs lack it
+    numpys: Any = np.random  # numpy's type stubs lack get_bit_generator
     defaults = vars(random).get("_inst"), numpys.get_bit_generator(), torch.default_generator
     search = _Search({*skipped, *map(id, (*defaults, *default_gpu_generators()))})
     for some in (roots, search.library_globals()):
@@ -81,7 +86,11 @@ class _Search:
         self._ignored = {id(FunctionType)}  # the types of globals that are not followed
 
     def library_globals(self) -> Iterator[tuple[str, Any]]:
-        """The globals still to follow.  Frameworks have over 50,000; most are left out by type."""
+        """Yields ("module.name", value) for the globals of imported modules that need a search.
+
+        It skips the packages in ``_NOT_SEARCHED``, values that were already seen, and values of
+        ignored types. Frameworks have over 50,000 globals, and most are left out by their type.
+        """
         ignored, seen = self._ignored, self.seen
         for name in list(sys.modules):
             if name.partition(".")[0] in _NOT_SEARCHED:
@@ -93,7 +102,10 @@ class _Search:
                         yield f"{name}.{key}", value
 
     def follow(self, name: str, root: Any) -> None:
-        """Add the generators that ``root`` leads to, under its ``name``."""
+        """Searches the objects that ``root`` refers to, and adds their generators to ``found``.
+
+        Each generator is recorded with ``name``. The search is limited in depth and size.
+        """
         if not self._is_followed(root):
             return
         limit = len(self.seen) + _OBJECTS_PER_ROOT_MAX
@@ -122,7 +134,12 @@ class _Search:
 
 
 def _referents(value: Any, kind: _Kind) -> Iterator[Any]:
-    """Yields what an object refers to.  The garbage collector also sees into objects made in C."""
+    """Yields the objects that the search visits after ``value``.
+
+    These are a function's closure, a data loader's attributes other than its generator, or all that
+    any other object refers to. A large container yields nothing. ``gc.get_referents`` is used
+    because it also sees into objects that are implemented in C.
+    """
     if kind is _Kind.FUNCTION:
         yield from closure_of(value).values()
     elif kind is _Kind.LOADER:
@@ -143,7 +160,8 @@ def _kind_of(kind: type) -> _Kind:
         return _Kind.OTHER
     if is_loader(kind):
         return _Kind.LOADER
-    if package in sys.stdlib_module_names:  # no frames, threads or iterators, which may be running
+    # Frames, threads and iterators are not followed, because they may be running.
+    if package in sys.stdlib_module_names:
         return _Kind.HOLDER if name in _STANDARD_HOLDERS else _Kind.OTHER
     return (
         _Kind.GENERATOR
@@ -153,5 +171,8 @@ def _kind_of(kind: type) -> _Kind:
 
 
 def state_holder(generator: Any) -> Any:
-    """What to read for the state of one of :func:`find_generators`."""
+    """Returns the object to hash for the state of a result of :func:`find_generators`.
+
+    That is the generator itself, or the dict of its attributes if it is a library's RNG tracker.
+    """
     return generator if issubclass(type(generator), GENERATORS) else attributes(generator)

@@ -1,7 +1,19 @@
-"""The inventory: a digest of every value that the loop can reach, which a snapshot carries along.
+"""Takes the *inventory*: a digest of every value that the training loop can reach.
 
-It holds no name and no value, only digests of both.  The process that restores the snapshot takes
-an inventory of its own, and has the names of what differs.
+Each snapshot carries an inventory, which holds no name and no value, only digests of both. The
+process that restores the snapshot takes an inventory of its own and compares the two, so it can
+name the values that differ.
+
+This file uses these terms:
+
+- An *entry* is one value of the inventory. Its *label* names it in the same way in every process.
+- A *look* (``Look``) is the collection of the script's variables and its objects' attributes at one
+  step boundary. Its keys are pairs of a *home* (a scope, or an owning object's id) and a name.
+- A *reading* (``Reading``) is the result of hashing one value. Of a tensor, it hashes a *sample* of
+  the elements, which may have to be copied from a GPU.
+- The *allowance* limits the hashing for one inventory. It is counted in *units* of work.
+- A *run* (``Run``) is a group of consecutive values whose digests are cached until its ``Watch``
+  notices a change. It is unrelated to ``RunState``, the registered training state.
 """
 
 from __future__ import annotations
@@ -60,7 +72,7 @@ _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
 _DATA_BUDGET = Budget(items=32, nbytes=1 << 16, elements=64)  # most of it is samples
 _BUFFER_BUDGET = Budget(items=1, nbytes=1 << 12, elements=64)  # each layer may have a large mask
 _SPLIT_BUDGET = Budget(depth=4, width=64)  # such a dict has an entry for each key
-_ENTRY = struct.Struct("<QII")  # digests of the label, the value, and its first value
+_ENTRY = struct.Struct("<QII")  # digests of the label, the value, and the value at the first step
 _LABEL = struct.Struct("<Q")
 _ABSENT = 0
 
@@ -69,31 +81,35 @@ class Role(Enum):
     """The kind of value that an entry describes."""
 
     VALUE = auto()  # a variable or an attribute
-    DATA = auto()  # one that belongs to the loader, which may run ahead
+    DATA = auto()  # a value that belongs to the data loader, which may run ahead
     HELD = auto()  # an attribute of a library's object that a registered model holds
-    BUFFER = auto()  # a non-persistent one, of a framework's layer
+    BUFFER = auto()  # a non-persistent buffer of a framework's layer
     POSITION = auto()  # the loop counters of a generator function's call
     STATE = auto()  # an item of session.state
     SETTING = auto()  # an attribute of all registered modules of a library's class
     STRUCTURE = auto()  # requires_grad, and the classes of the registered objects
     PROGRAM = auto()  # the command, the source files, the version of torch
-    GENERATOR = auto()  # that no value leads to
+    GENERATOR = auto()  # a random number generator that no other entry covers
 
 
 @dataclass(slots=True)
 class Entry:
-    """A value of this process.  ``label`` identifies it in any process."""
+    """Holds one value of this process for the inventory, with the label that identifies it."""
 
     label: str
     role: Role
     value: Any
-    key: Key = (None, "")  # in the look
+    key: Key = (None, "")  # the value's key in the look
     item: str = ""  # the subscripts that follow the key's name
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """An entry of another process: its digest then, and when that process began its first step."""
+    """Holds one entry of the inventory in a snapshot, which another process has taken.
+
+    ``digest`` is the value's digest at the snapshot. ``first`` is its digest when that process
+    began its first step, or 0 if the entry did not exist then.
+    """
 
     digest: int
     first: int
@@ -102,10 +118,15 @@ class Stored:
 
 @dataclass(slots=True)
 class Taken:
-    """The entries at one time.  It refers to the script's values, so it must be dropped soon."""
+    """Holds an inventory of this process: the entries, and a reading for each in the same order.
+
+    ``complete`` is false if a limit has left values out. The object refers to the script's live
+    values and keeps them alive, so it must be dropped soon.
+    """
 
     look: Look
-    modules: Mapping[str, Mapping[str, Any]]  # the globals of those that only the search has found
+    # These are the globals of the script's modules that only ``Reach`` has found, by module name.
+    modules: Mapping[str, Mapping[str, Any]]
     entries: list[Entry]
     readings: list[Reading]
     complete: bool
@@ -113,12 +134,15 @@ class Taken:
 
 
 def label_digest(label: str) -> int:
-    """The key under which the entry with this label is stored."""
+    """Returns the 64-bit hash of a label, under which a snapshot stores the label's entry."""
     return xxhash.xxh3_64_intdigest(label.encode("utf-8", "surrogatepass"))
 
 
 def short_digest(reading: Reading) -> int:
-    """A 32-bit digest, too short to confirm a guessed secret for certain.  May wait for a GPU."""
+    """Returns the reading's digest, cut to 32 bits. It is never 0, which stands for no value.
+
+    That is too short to confirm a guessed secret for certain. The call may wait for a GPU.
+    """
     return reading.digest & 0xFFFFFFFF or 1
 
 
@@ -128,13 +152,16 @@ def digest_of(value: Any) -> int:
 
 
 def stored_entries(entries: bytes, unstorable: bytes = b"") -> dict[int, Stored]:
-    """What a :class:`Pending` has packed, by the digest of the label."""
+    """Unpacks a snapshot's inventory, and returns its entries by the digests of their labels.
+
+    The arguments are the bytes of :meth:`Pending.entries` and :attr:`Pending.unstorable`.
+    """
     labels = {label for (label,) in _LABEL.iter_unpack(unstorable)}
     rows = _ENTRY.iter_unpack(entries)
     return {label: Stored(digest, first, label in labels) for label, digest, first in rows}
 
 
-_Row = tuple[str, Reading, Reading | None]  # a label, its reading, and its first
+_Row = tuple[str, Reading, Reading | None]  # a label, its reading now, and its first reading
 
 
 def _packed(row: _Row) -> bytes:
@@ -145,15 +172,19 @@ def _packed(row: _Row) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Pending:
-    """An inventory whose samples may still be on their way from a GPU."""
+    """Holds an inventory for a snapshot, before :meth:`entries` packs it into bytes.
 
-    rows: list[_Row | bytes]  # those of unchanged values are packed already
+    The samples of its tensors may still be on their way from a GPU.
+    """
+
+    # The rows of unchanged values come from the cache, and are already packed.
+    rows: list[_Row | bytes]
     complete: bool
     unstorable: bytes = b""  # the digests of the labels, as for :attr:`Stored.unstorable`
 
     @property
     def nbytes(self) -> int:
-        """The size of :meth:`entries`."""
+        """Returns the length of the result of :meth:`entries`, without waiting for a GPU."""
         return sum(len(row) if isinstance(row, bytes) else _ENTRY.size for row in self.rows)
 
     @property
@@ -164,27 +195,31 @@ class Pending:
         return {gpu for sample in samples if sample is not None for gpu in sample.gpus}
 
     def entries(self) -> bytes:
-        """The entries, packed for a snapshot."""
+        """Returns all entries packed into bytes for a snapshot. It may wait for a GPU."""
         return b"".join(row if isinstance(row, bytes) else _packed(row) for row in self.rows)
 
 
 @dataclass(frozen=True, slots=True)
 class _Digests:
-    """The cached digests of some consecutive values."""
+    """Caches the packed rows of a run of values, and what it cost to read those values."""
 
-    homes: set[Any]  # of their keys
+    homes: set[Any]  # the scopes and owners in the values' keys
     context: list[object]
-    units: int  # of work that reading them took
-    units_max: int  # that one of them took
+    units: int  # the work that reading all the values took
+    units_max: int  # the most work that one value took
     rows: bytes = b""
 
 
 class _Entries:
-    """Reads the entries of a look, other than those of values that ``earlier`` has unchanged.
+    """Turns the values of a look into entries, and hashes them. The constructor does the work.
 
-    The allowance goes first to ``session.state``, then to the ``near`` values of the loop and the
-    registered objects, to the models' library objects, and to the rest in the search's order.  An
-    unchanged value is charged as if it were read, so what is left out does not depend on the cache.
+    The results are in ``entries`` and ``readings``. A value that is unchanged in the cache
+    ``earlier`` is not read; its packed rows go to ``unchanged`` instead.
+
+    The allowance goes first to the models' structure and settings, and to ``session.state``. Next
+    come the first ``near`` values of the look, which belong to the loop and the registered objects.
+    Then come the models' library objects, and the rest in the order of the search. An unchanged
+    value is charged as if it were read, so what is left out does not depend on the cache.
     """
 
     def __init__(self, look: Look, run: RunState, earlier: Runs[_Digests], near: int) -> None:
@@ -218,7 +253,11 @@ class _Entries:
             walker.take_sample()
 
     def remember(self, rows: list[_Row]) -> None:
-        """Keep the digests of the new runs; ``rows`` begins with those of :attr:`entries`."""
+        """Caches the packed rows of the runs that were just read, for the next inventory.
+
+        ``rows`` must begin with one row for each of :attr:`entries`. A run with samples of tensors
+        is not cached.
+        """
         for run, span in self._new:
             if not any(now.sample or (first and first.sample) for _, now, first in rows[span]):
                 digests = replace(run.result, rows=b"".join(map(_packed, rows[span])))
@@ -231,14 +270,22 @@ class _Entries:
         return fits and then.context == self._context(then.homes, run.watch)
 
     def _context(self, homes: set[Any], watch: Watch) -> list[object]:
-        """What the entries depend on besides the values."""
+        """Returns what a run's entries depend on besides the values themselves.
+
+        That is the labels of their owners, and which of the objects belong to the loader, are
+        restored or are skipped. A cached run is valid only while this result stays equal.
+        """
         look = self._look
         labels = [look.owners[home].label for home in homes if type(home) is not str]
         sets = look.data, look.saved, self.skipped
         return [labels, homes & look.data, *(watch.objects & one for one in sets)]
 
     def _add_from(self, start: int) -> int:
-        """Add one value, or several as a new run; returns where to go on."""
+        """Reads the look's values from index ``start``; returns the index at which to continue.
+
+        It reads a whole run and notes it for :meth:`remember` if the values can be cached, and
+        otherwise one value.
+        """
         stop, first = self._runs.extent(self._keys, start, self._fits), len(self.entries)
         watch, left_out = None, len(self.left_out)
         if stop > start:
@@ -257,7 +304,11 @@ class _Entries:
         return stop
 
     def _add(self, entries: Iterable[Entry]) -> int:
-        """Read the entries of one value, as far as they fit; returns the units that it took."""
+        """Hashes and records the entries of one value; returns the units of work that it took.
+
+        It stops at an entry that exceeds a limit. The labels of that entry, and of any entry that
+        the allowance did not suffice for, go to ``left_out``.
+        """
         units, units_max = 0, self._allowance.work_for_one_value()
         for count, entry in enumerate(entries):
             self._room -= 1
@@ -288,7 +339,11 @@ class _Entries:
 
 
 class Inventory:
-    """Takes the inventories of one process, from the beginning of its first step."""
+    """Takes the inventories of one process, and caches digests between them.
+
+    The first inventory is taken when the first step begins. Its digests are kept, so that later
+    inventories also say what each value was at first.
+    """
 
     def __init__(self) -> None:
         self._variables: set[Key] | None = None
@@ -300,24 +355,32 @@ class Inventory:
         self._buffered: list[tuple[str, weakref.ref[torch.nn.Module]]] = []
         self._unstorable: set[str] = set()  # labels
         self._kept: list[object] = []
-        self._modules: dict[str, int] = {}  # the ids of those that are imported
+        self._modules: dict[str, int] = {}  # the ids of the imported modules, by name
         self._modules_digest = 0
 
     def take(self, run: RunState) -> Taken:
-        """Read everything now.
+        """Reads all values now, without using cached digests, and returns the inventory.
 
-        Only the variables of the first call count.  One that first appears in the loop is set there
-        before it is read, or a restart would fail.
+        Only the variables that existed at the first inventory are included. A variable that first
+        appears inside the loop must be assigned there before it is read, or a restart would fail.
         """
         return self._take(run, anew=self._variables is not None)[0]
 
     def pending(self, run: RunState) -> Pending:
-        """Take an inventory for a snapshot.  It has the entries and digests of :meth:`take`, but
-        searches and reads only what may have changed since the last call."""
+        """Takes an inventory to store in a snapshot.
+
+        It has the same entries and digests as :meth:`take` would give, but searches and reads only
+        what may have changed since the last call.
+        """
         return self._take(run, anew=False)[1]
 
     def _take(self, run: RunState, *, anew: bool) -> tuple[Taken, Pending]:
-        """Take an inventory.  The :class:`Taken` lacks the entries that were not read again."""
+        """Takes an inventory, and returns it both with live values and as rows for a snapshot.
+
+        With ``anew``, the caches are bypassed. Without it, the :class:`Taken` lacks the entries
+        whose digests came from the cache. The first call also fixes which variables, generators and
+        layers with buffers are included, and hashes the command and the source files.
+        """
         with torch._C.DisableTorchFunction():
             look = look_at(run, self._variables, INSTANCES_MAX)
             first, on_stack = self._variables is None, {k for k in look.values if type(k[0]) is str}
@@ -335,7 +398,7 @@ class Inventory:
                 self._buffered = list(_layers_with_buffers(run))
             states = (state_holder(one.value) for one in self._generators)
             readings = [*found.readings, *Walker((), _BUDGET).of_each(states)]
-            # They have an allowance of their own, so that they take no other value's room.
+            # Buffers have an allowance of their own, so that they take no other value's room.
             buffers = list(self._buffers())
             readings += Walker((), _BUFFER_BUDGET).of_each(one.value for one in buffers)
         entries = [*found.entries, *self._generators, *buffers]
@@ -366,7 +429,11 @@ class Inventory:
                     yield Entry(f"{BUFFER}{path}.{name}", Role.BUFFER, value, key)
 
     def _note_unstorable(self, found: _Entries) -> None:
-        """A new process has only the first value, which may not show what keeping it would need."""
+        """Notes the labels of values that have changed into something ``ftrain.keep`` can't save.
+
+        The snapshot carries these labels. A restarted process has only the initial value, which may
+        not show that keeping it would fail.
+        """
         for entry, now in zip(found.entries, found.readings, strict=True):
             first = self._first.get(entry.label)
             has_changed = first is None or first.host_digest != now.host_digest
@@ -377,7 +444,11 @@ class Inventory:
                 self._unstorable.discard(entry.label)
 
     def _forget_if_outdated(self, look: Look) -> None:
-        """Drop the cached results if the kept names or the script's modules may have changed."""
+        """Drops the caches if the names of saved values, or the imported modules, have changed.
+
+        Values are saved by name through ``ftrain.keep()``, or as a trainer's attributes. Of the
+        changes in ``sys.modules``, only the import of a new library leaves the caches valid.
+        """
         kept, before = [set(KEPT.names), look.covered], self._modules
         outdated, self._kept = kept != self._kept, list(kept)
         if (digest := addresses((*sys.modules, *sys.modules.values()))) != self._modules_digest:
@@ -400,7 +471,12 @@ class Inventory:
         self._constants = [(Entry(k, Role.PROGRAM, None), walker.of(v)) for k, v in program.items()]
 
     def _find_generators(self, look: Look, run: RunState, known: set[int]) -> None:
-        """Add the generators, labelled by first state, so an unseeded one is never compared."""
+        """Makes an entry for each random number generator that no other entry covers.
+
+        ``known`` has the ids of the generators that are covered. The loader's are left out too.
+        Each label is made from the generator's state at this first inventory. So an unseeded
+        generator has another label in each process, and is never compared.
+        """
         roots = [(name, value) for (_, name), value in look.values.items()]
         roots += (*run.training.objects.items(), *run.training.optimizers.items())
         roots += ((class_name(type(one.value)), one.value) for one in look.owners.values())
@@ -417,14 +493,21 @@ class Inventory:
 
 
 def _skipped(look: Look) -> set[int]:
-    """What is restored as a whole, or has entries of its own."""
+    """Returns the ids of the objects that are not hashed when another value refers to them.
+
+    These are the objects that a restore sets, the data loader, and the plain objects whose
+    attributes have entries of their own.
+    """
     whole = torch.nn.Module | torch.optim.Optimizer | type | FunctionType
     split = (key for key, one in look.owners.items() if not issubclass(type(one.value), whole))
     return {*look.saved, *split, id(look.loader)}
 
 
 def _layers_with_buffers(run: RunState) -> Iterator[tuple[str, weakref.ref[torch.nn.Module]]]:
-    """The frameworks' layers with non-persistent buffers.  Those of others are attributes."""
+    """Yields (path, weak reference) for each framework layer that has non-persistent buffers.
+
+    Layers of other classes are left out, because the look has their buffers as attributes.
+    """
     for name, model in run.training.models.items():
         for path, layer in model.named_modules(prefix=name):
             if layer._non_persistent_buffers_set and not own_classes(type(layer)):
@@ -449,7 +532,11 @@ def _is_data(look: Look, key: Key, value: Any) -> bool:
 
 
 def _split(entry: Entry, depth: int) -> Iterator[Entry]:
-    """Split a small dict into an entry per item, to tell a timer from a counter beside it."""
+    """Yields ``entry`` itself, or several entries if its value is a small dict with string keys.
+
+    Such a dict gets one entry for its sorted keys, and is split recursively into an entry for each
+    item. So a timer that differs can be told from a counter in the same dict.
+    """
     value = entry.value
     if issubclass(type(value), dict) and depth < _SPLIT_BUDGET.depth:
         count, pairs = keyed_items(value, _SPLIT_BUDGET.width)
@@ -465,7 +552,11 @@ def _split(entry: Entry, depth: int) -> Iterator[Entry]:
 
 
 def _settings(look: Look) -> Iterator[Entry]:
-    """Entries for the layers' plain settings, such as dropout rates and training modes."""
+    """Yields entries for the layers' plain settings, such as dropout rates.
+
+    Each entry lists one attribute's values in all layers of one class. Layers whose attributes are
+    already in the look are left out. A last entry holds the ``training`` flags of all layers.
+    """
     found: dict[tuple[type, str], list[Any]] = defaultdict(list)
     for layer in look.layers:
         if id(layer) not in look.owners:  # Module.__init__ has set torch's attributes first

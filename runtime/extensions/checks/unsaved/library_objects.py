@@ -1,6 +1,8 @@
 """Finds the plain objects of libraries that the registered models hold, and their attributes.
 
-Their state is in no ``state_dict``, and the script's source says nothing about it.
+An example is a model's config object. The state of such objects is in no ``state_dict``, and the
+script's source says nothing about it. The code calls them *holders*. Their attributes are added to
+a *look* (``Look``), which is the collection of the script's values at one step boundary.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from ftrain.runtime.script.objects import (
 )
 from ftrain.runtime.state.user.kept import KEPT
 
-# Their objects run the training, and ftrain or its adapters save what matters of them.
+# The objects of these packages run the training, and ftrain or its adapters save what matters.
 _MACHINERY: tuple[str, ...] = ("ftrain", "accelerate", "deepspeed", "torchtitan", "megatron")
 _MACHINERY += ("lightning", "pytorch_lightning", "lightning_fabric", "torch.cuda", "torch.utils")
 _MACHINERY += ("torch.fx", "torch.jit", "tqdm", "tokenizers", "transformers.trainer")
@@ -54,12 +56,18 @@ _SET_BY_SAVING = {  # save_pretrained() writes them to a config
 }
 # A wider container is read as one value.
 _BUDGET = Budget(depth=4, width=64)
-_PARTS_PER_VALUE = 4  # of the limit: containers and the script's objects add no values
+# The search may look at this many parts for each value of its limit, because containers and the
+# script's objects add no values.
+_PARTS_PER_VALUE = 4
 _CLASSES_MAX = 1024
 
 
 class LibraryObjects:
-    """Reads up to ``limit`` values from layer attributes that held library objects at first."""
+    """Collects the attributes of the library objects that the models' layers hold.
+
+    The constructor notes which attributes of the layers in ``look`` hold such objects.
+    :meth:`add_to` searches only those attributes, and stops after about ``limit`` values.
+    """
 
     def __init__(self, look: Look, limit: int) -> None:
         self._limit, self._kinds = limit, dict[int, tuple[type, bool]]()
@@ -73,7 +81,11 @@ class LibraryObjects:
         self._places = [one[:3] for one in sorted(found, key=lambda one: not one[3])]
 
     def add_to(self, look: Look) -> bool:
-        """Add the objects' attributes to ``look``; returns whether all fit within the limit."""
+        """Adds library objects to ``look.held_objects``, and their attributes to ``look.held``.
+
+        Objects that a restore sets or that ``ftrain.keep()`` saves are skipped. Returns False if
+        the limit was exceeded, so that values may be missing.
+        """
         seen: set[int] = set()
         self._left = Budget(items=_PARTS_PER_VALUE * self._limit)
         for reference, label, name in self._places:
@@ -140,20 +152,33 @@ def _has_plain_instances(kind: type) -> bool:
 
 
 def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
-    """An object's attributes, as (access expression, name, part)."""
+    """Returns (".name", name, value) for each attribute of a library object.
+
+    Attributes that ``save_pretrained()`` sets are left out, and the number of attributes is
+    limited.
+    """
     skipped = _SET_BY_SAVING.get(module_of(type(one.value)).partition(".")[0], ())
     found = look.first_parts(attributes(one.value, PARTS_MAX + 1), one.path)
     return ((f".{k}", k, part) for k, part in found.items() if k not in skipped)
 
 
 def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
-    """A container's items, as (access expression, "", part)."""
+    """Returns (subscript, "", item) for the first items of a container that have a plain key.
+
+    The subscript is text such as ``[0]``. The empty name gives the form of :func:`_attributes`.
+    """
     _, pairs = keyed_items(value, _BUDGET.width)
     return ((subscript(k, at), "", part) for at, (k, part) in enumerate(pairs) if is_atom(k))
 
 
 def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:
-    """The modules that show whether the script's layers use their changed objects only for logs."""
+    """Returns the Python modules that define the classes of changed library objects.
+
+    ``changed`` has the keys of the changed values, and the result maps module names to their
+    globals. Only objects that a layer of the script's own class holds count. The caller analyses
+    the source of these modules, to learn whether the layer uses the changed values only for
+    logging.
+    """
     found: dict[str, Mapping[str, Any]] = {}
     for held in (look.held_objects[key[0]] for key in changed if key in look.held):
         found |= (

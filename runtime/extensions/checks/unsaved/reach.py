@@ -1,5 +1,14 @@
-"""Extends a look at the script to all that its values lead to: objects inside containers and
-other objects, closures, class attributes, hooks, and the globals of its other modules."""
+"""Searches for all values that can be reached from the script's variables.
+
+The search starts from a *look* (``Look``), the collection of the script's variables and its
+objects' attributes at one step boundary. It adds what they lead to: objects inside containers and
+other objects, closures, class attributes, hooks, and the globals of the script's other modules.
+
+An *owner* is an object whose attributes are in the look. To *visit* an object is to examine its
+*parts*, which are its items or attributes, and to queue them. The results of a *run* of consecutive
+visits are cached. A later search replays them, unless the run's ``Watch`` notices that one of the
+objects has changed.
+"""
 
 from __future__ import annotations
 
@@ -73,11 +82,11 @@ _WHOLE = {id(one) for one in (*GENERATORS, torch.Tensor, Enum, int, float, str)}
 
 
 class _Way(Enum):
-    """How the search goes on from an object."""
+    """Says which parts of an object the search follows, such as its items or its attributes."""
 
     NOWHERE = auto()
     ITEMS = auto()
-    ATTRIBUTES = auto()  # which become values
+    ATTRIBUTES = auto()  # the attributes also become values of the look
     THROUGH = auto()  # a library's object, which may hold the script's
     LAYERS = auto()
     CODE = auto()
@@ -90,13 +99,19 @@ _Place = tuple[int, int, tuple[str, str] | None, str, tuple[int, str] | None, st
 
 @dataclass(frozen=True, slots=True)
 class Visits:
-    """What some consecutive visits have added.  Objects are positions in a watch's parts."""
+    """Records the effects of a run of visits, so that a later search can replay them.
 
-    asked: set[object]  # whether it was seen already
-    known: set[object]  # those that were
+    Objects are stored as indices into the list that ``Watch.parts`` returns, so that the cache does
+    not keep them alive.
+    """
+
+    # The visits looked up the keys ``asked`` in the set of seen objects. The keys ``known`` were
+    # already in that set, and the visits put the keys ``added`` into it.
+    asked: set[object]
+    known: set[object]
     added: set[object]
-    objects: int  # how many of those are the ids of objects
-    parts: int  # that they have looked at
+    objects: int  # how many of the added keys are the ids of objects
+    parts: int  # how many parts the visits have looked at
     places: list[_Place]
     queued: list[int]
     keys: list[Key]
@@ -105,14 +120,14 @@ class Visits:
 
 
 class Reach:
-    """Adds values and owners to ``look``.
+    """Adds to ``look`` the values and owners that can be reached from the values already in it.
 
     It keeps its own queue instead of a ``Walk``, because it records and replays spans of the queue.
 
     Args:
-        earlier: visits of earlier searches, which it repeats only if their objects have changed.
-            What it takes from there is missing from :attr:`modules`, and from the look's
-            ``modules`` and ``models``.
+        earlier: the cache of earlier searches, or None to use no cache. A cached visit is made
+            again only if its objects have changed. A replayed visit adds nothing to
+            :attr:`modules`, or to the look's ``modules`` and ``models``.
     """
 
     def __init__(self, look: Look, earlier: Runs[Visits] | None = None) -> None:
@@ -140,7 +155,13 @@ class Reach:
         self._places: list[_Place] = []
 
     def search(self, registered: Mapping[str, Any]) -> None:
-        """Breadth first, so that a limit leaves out what is farthest from the loop."""
+        """Runs the search, and adds what it finds to the look.
+
+        It starts from the look's values, the ``registered`` objects (by name), the data loader and
+        the layers' hooks. It goes breadth first, so that a limit leaves out what is farthest from
+        the training loop. If the search stops at a limit, ``complete`` becomes false, and the
+        labels of the unvisited objects go to ``look.left_out``.
+        """
         look = self._look
         for (home, name), value in list(look.values.items()):
             if isinstance(home, str):
@@ -166,7 +187,7 @@ class Reach:
 
     @property
     def objects(self) -> list[Any]:
-        """All that the search has led to."""
+        """Returns all objects that the search has queued, including any that it has not visited."""
         return self._queue
 
     def _has_room(self, values: int = 0, objects: int = 0, parts: int = 0) -> bool:
@@ -193,7 +214,11 @@ class Reach:
         return len(run.keys)
 
     def _visit_from(self, start: int) -> int:
-        """Visit one object, or several as a new run; returns where to go on."""
+        """Visits queued objects from index ``start``; returns the index at which to continue.
+
+        It visits a whole run and caches the result if it can, and otherwise visits one object. At a
+        limit, it stops and sets ``complete`` to false.
+        """
         look, queue, places = self._look, self._queue, self._places
         stop = self._runs.extent(places, start, lambda at: self._way(queue[at]) is not _Way.LAYERS)
         watch = self._watch(queue[start:stop]) if stop > start else None
@@ -228,7 +253,10 @@ class Reach:
         return stop
 
     def _watch(self, objects: list[Any]) -> Watch | None:
-        """A watch on everything that visits to ``objects`` read."""
+        """Returns a ``Watch`` that notices changes to anything that visits to ``objects`` read.
+
+        The result is None if that can't be watched, for example because it has too many parts.
+        """
         views: dict[int, set[View]] = defaultdict(set)
         namespaces: set[int] = set()
         for value in objects:
@@ -333,7 +361,10 @@ class Reach:
                 self._add_part(owner, f".{name}", part, depth + 1)
 
     def _first(self, parts: Mapping[str, Any], label: str) -> Collection[tuple[str, Any]]:
-        """The parts that one visit may look at."""
+        """Returns up to ``PARTS_MAX`` (name, value) pairs of ``parts``, and charges the budget.
+
+        If there are more, ``label`` is added to the look's ``left_out``.
+        """
         first = self._look.first_parts(parts, label)
         self._left.items -= len(first)
         return first.items()
@@ -346,7 +377,12 @@ class Reach:
                 self._add_part(owner, f".{name}", part, depth)
 
     def _code(self, owner: Owner, depth: int) -> None:
-        """What a function or a class holds, other than code, becomes a value of that owner."""
+        """Visits a function, a method, a class or a similar object, and queues what it holds.
+
+        The data in a function or a class, such as closure variables and class attributes, also
+        becomes values of the look. That excludes the closure of a function whose enclosing scope is
+        on the stack. Classes of libraries, and values that ``ftrain.keep()`` saves, are skipped.
+        """
         value, look = owner.value, self._look
         is_class, is_function = issubclass(type(value), type), type(value) is FunctionType
         if is_class and not is_scripts(module_of(value)):
@@ -382,7 +418,7 @@ class Reach:
 
 
 def _since(grown: dict[Any, Any], length: int) -> list[Any]:
-    """The keys that were added to a dict of that length."""
+    """Returns the keys that were added to ``grown`` since it had ``length`` keys, oldest first."""
     return list(islice(reversed(grown), len(grown) - length))[::-1]
 
 

@@ -1,4 +1,9 @@
-"""Finds the script's live variables and attributes, and what a restore sets among them."""
+"""Collects the script's live variables and attributes, and notes which objects a restore sets.
+
+The result is a *look* (``Look``), which the checks for unsaved state compare between steps. An
+*owner* is an object whose attributes are in the look. The *registered* objects are the models,
+optimizers and other objects that the ``Session`` saves.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +42,10 @@ from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.user.kept import KEPT
 
-INSTANCES_MAX = 256  # of one class, in an inventory
-_VALUES_MAX = 16384  # of a look, after which it takes no further object's attributes
+# The restart check's inventory takes the attributes of at most this many objects of one class.
+INSTANCES_MAX = 256
+# Once a look has more values than this, it takes no further object's attributes.
+_VALUES_MAX = 16384
 _ITEMS_MAX = 256  # of one container of registered objects
 
 # What counts as a part of the loader or of session.state.  Containers there mostly hold samples,
@@ -48,9 +55,12 @@ _INSIDE_ITEMS_MAX = 32
 
 
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
-    """Collect the calling script's variables, or only ``variables``, and its objects' attributes.
+    """Returns a look with the calling script's variables and the attributes of its objects.
 
-    ``instances`` limits the number of objects of one class.
+    The objects are the registered ones, and the namespaces and plain objects of the script that the
+    variables hold. Values that ``ftrain.keep()`` saves are left out. If ``variables`` is given,
+    only the variables with those (scope, name) keys are taken. ``instances`` limits the number of
+    objects of one class whose attributes are taken.
     """
     look = Look(KEPT.names, is_gathered_weight)
     watched = _registered(look, run)
@@ -73,7 +83,12 @@ def look_at(run: RunState, variables: Container[Key] | None = None, instances: i
 
 
 def _registered(look: Look, run: RunState) -> dict[int, Owner]:
-    """Note what a restore sets; returns the objects among that which may have other state too."""
+    """Records in ``look`` the models' layers, the loader, and the objects that a restore sets.
+
+    Returns, by id, the owners whose attributes should be examined, because they may have state that
+    is not saved. These are the optimizers, the other registered objects, the models, the layers of
+    classes from outside the frameworks, and the objects that an attached trainer names.
+    """
     training, watched = run.training, dict[int, Owner]()
     for name, one in (*training.optimizers.items(), *training.objects.items()):
         for number, part in enumerate(_each([one])):
@@ -141,13 +156,13 @@ def _add_owners(look: Look, pending: list[Owner], instances: int) -> None:
 
 
 def is_driver(value: object) -> bool:
-    """Whether it is what ``ftrain.attach`` registers."""
+    """Returns whether ``value`` is the object that ``ftrain.attach`` registers for a trainer."""
     kind = type(value)
     return module_of(kind).startswith("ftrain.runtime.integrations.") and defines(kind, "watched")
 
 
 def _each(objects: Iterable[Any]) -> Iterator[Any]:
-    """Registered objects, also those in lists and dicts."""
+    """Yields each of ``objects``, followed by its first items if it is a container."""
     for one in objects:
         yield one
         yield from items(one, _ITEMS_MAX)[1]
@@ -170,7 +185,10 @@ def _saved(run: RunState, layers: list[Module]) -> set[int]:
 
 
 def _inside(root: object) -> set[int]:
-    """Returns the ids of an object and of its first parts, a few levels deep."""
+    """Returns the ids of ``root`` and of the objects inside it, or an empty set for None.
+
+    It follows a limited number of items and attributes of each object, a few levels deep.
+    """
     depths: dict[int, int] = {}
     walk = Walk([] if root is None else [root], _INSIDE_BUDGET, identify=None)
     for value in walk:
