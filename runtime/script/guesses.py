@@ -140,6 +140,7 @@ class Rules:
     # Too narrow: another spelling of the same path counts as a change.
     # Manual: names.md, "Is a path".
     PATH_SETTING = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
+    PATH_TEXT = re.compile(r"[\w./-]{1,1024}")
 
     # A seed, whose value is not compared if it comes from the clock or the job, or in a restart.
     # Too wide: a large new number counts only as drift.
@@ -339,9 +340,11 @@ class Rules:
     DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
 
     # What is masked in texts, folders and commands: dates and times with a version number in front,
-    # Unix times, and UUIDs.  A round number, such as 1500000000 tokens, is none of these.
+    # Unix times, and UUIDs.  A round number, such as 1500000000 tokens, is none of these.  A job's
+    # id is masked too, unless it is so short that it would match many settings.
     # Too wide: two experiments pass for one.  Too narrow: a requeued job passes for a new one.
     # Manual: experiments.md, "a new job id and a new time stamp".
+    JOB_ID_LENGTH_MIN = 3
     TIME_STAMP = re.compile(
         r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?(?!00)[01]\d[-_.]?(?!00)[0-3]\d)"
         r"([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
@@ -484,9 +487,11 @@ class Rules:
     SCHEDULE_END = re.compile(r"^T_max$|(total|training|max)_(num_)?steps$")
 
     # The step of a script's own checkpoint is the last number in its path, but for these endings.
+    # Checkpoints are also sorted into series by their whole numbers, since 0.25 is a metric.
     # Too wide or too narrow: --resume-from takes another checkpoint for the newest one.
     # Manual: own_checkpoints.md, "The last number in its name".
     SUFFIX_WITH_DIGIT = re.compile(r"\.(h5|hdf5|bz2|lz4)$")
+    WHOLE_NUMBER = re.compile(r"(?<![0-9])(?<![0-9]\.)[0-9]++(?!\.[0-9])")
 
     # ---- What is shown
 

@@ -20,7 +20,6 @@ from ftrain.comms.protocol.messages import OwnCheckpoint
 from ftrain.configs.schema import LaunchConfig
 from ftrain.runtime.script.guesses import Rules
 
-_WHOLE_NUMBER = re.compile(r"(?<![0-9])(?<![0-9]\.)[0-9]++(?!\.[0-9])")  # 0.25 is a metric
 _TAIL_BYTES = 64 * 1024  # a zip archive ends with the checksums of its entries
 _VISIBLE_TIMEOUT_S = 60.0  # NFS caches a directory for that long by default
 _POLL_S = 2.0
@@ -121,12 +120,12 @@ def _newest_first(matches: list[OwnCheckpoint]) -> list[OwnCheckpoint]:
     """Sort by time, but by number where only numbers differ: a copy or download changes times."""
 
     def numbers(match: OwnCheckpoint) -> list[int]:
-        return [int(text) for text in _WHOLE_NUMBER.findall(match.path)]
+        return [int(text) for text in Rules.WHOLE_NUMBER.findall(match.path)]
 
     ordered = sorted(matches, key=lambda one: (one.modified_ns, numbers(one), one.path))
     series: dict[str, list[int]] = defaultdict(list)
     for index, match in enumerate(ordered):
-        series[_WHOLE_NUMBER.sub("0", match.path)].append(index)
+        series[Rules.WHOLE_NUMBER.sub("0", match.path)].append(index)
     for indexes in series.values():
         numbered = sorted((ordered[index] for index in indexes), key=numbers)
         pairs = pairwise(map(numbers, numbered))

@@ -68,8 +68,6 @@ _SHOWN_MAX = 28  # characters
 _ARRAY_BUDGET = Budget(items=4, nbytes=1 << 16, elements=64)
 _ITEMS_PER_PART = 8  # an array or a container in a long sequence takes as long as so many numbers
 _COPY_BYTES_MAX = 1 << 24
-_JOB_ID_MIN = 3  # characters; a shorter one would match too many settings
-_PATH = re.compile(r"[\w./-]{1,1024}")
 _RECORDS = (Namespace, SimpleNamespace, Sampler, torch.optim.lr_scheduler.LRScheduler)
 _ABSENT = object()
 
@@ -118,7 +116,9 @@ class Description:
         self._selects = selects
         self._reads_code = reads_code
         self._released = released
-        self._job_ids = [] if released else [one for one in job_ids() if len(one) >= _JOB_ID_MIN]
+        self._job_ids = (
+            [] if released else [one for one in job_ids() if len(one) >= Rules.JOB_ID_LENGTH_MIN]
+        )
         self._left = _BUDGET.copy()
         self._seen = set(skipped)
         self._alive: list[object] = []  # so that no other object gets an id that was seen
@@ -600,7 +600,7 @@ def _absolute(path: str) -> str:
 
     The path need not exist, since the first launch may create it.
     """
-    return os.path.abspath(path) if _PATH.fullmatch(path) else path
+    return os.path.abspath(path) if Rules.PATH_TEXT.fullmatch(path) else path
 
 
 def _without_host(text: str) -> str:
