@@ -1,10 +1,13 @@
 """:func:`keep`: saves the script's variables and attributes with every step, and restores them.
 
-A *kept* value is one that was given to :func:`keep`, and its :class:`Place` reads and assigns it.
-A snapshot stores it under a *key*: ``module:name`` for a global, ``scope.name`` for a local
-variable, and ``Class#number.name`` for an attribute.  The number tells the objects of one class
-apart, and after a restore the live objects are *matched* with the saved numbers
-(``kept_instances.py``).
+A *kept* value is a variable or attribute that was given to :func:`keep`.  Its :class:`Place` reads
+and assigns it.  A snapshot stores it under a *key*: ``module:name`` for a global, ``scope.name``
+for a local variable, and ``Class#number.name`` for an attribute.  The number tells the objects of
+one class apart.  After a restore, each live object is *matched* with a saved one: it gets that
+object's number, and so its values (``kept_instances.py``).
+
+A restored value is *pending* until it has been assigned for the last time.  That happens when the
+training loop starts, or later if the script only then calls :func:`keep` for it.
 
 An object that a snapshot can't store whole is *kept in parts*: its attributes are saved one by one
 (``kept_objects.py``).
@@ -84,7 +87,7 @@ def keep(owner: Any, /, *attributes: str) -> None:
 class Place:
     """The getter and the setter of one kept variable or attribute.
 
-    If that has no value at present, ``get`` raises AttributeError, KeyError or ValueError.
+    ``get`` raises AttributeError, KeyError or ValueError while the variable or attribute is unset.
     """
 
     name: tuple[object, str]  # as in :attr:`Kept.names`
@@ -118,8 +121,8 @@ class Kept:
     def add_attributes(self, owner: Any, names: tuple[str, ...], *, exist: bool = True) -> None:
         """Keep the attributes ``names`` of ``owner``, and assign any restored values to them.
 
-        Raises SessionError for an attribute that ``owner`` lacks and its class never sets.
-        ``exist=False`` allows that, for attributes that training creates later.
+        Raises SessionError for an attribute that ``owner`` lacks and its class never sets.  Pass
+        ``exist=False`` to skip this check, for attributes that training creates later.
         """
         kind = owner.__name__ if isinstance(owner, ModuleType) else type(owner).__qualname__
         for name in names:
@@ -142,7 +145,8 @@ class Kept:
     def add_variables(self, function: FunctionType) -> None:
         """Keep the global and closure variables that ``function`` refers to, without calling it.
 
-        Raises SessionError if it mentions a name that is no such variable.
+        ``function`` is the lambda in ``keep(lambda: (best, count))``.  Raises SessionError if it
+        uses any other name, such as an attribute or a global that is not assigned yet.
         """
         variables = globals_of_function(function)
         for name in mentioned_names(function):
@@ -162,10 +166,10 @@ class Kept:
         self.add_variable(f"{module}:{name}", Place((module, name), *access))
 
     def add_closure(self, function: FunctionType, name: str) -> None:
-        """Keep ``name``, a local variable of an enclosing function that ``function`` refers to.
+        """Keep the local variable ``name``, which ``function`` has in its closure.
 
-        Once the training loop has started, the variable is kept only while the script still uses
-        it.
+        If this is called after the training loop has started, the variable is forgotten again once
+        nothing in the script refers to it.  An example is a sum over one epoch.
         """
         scope = f"{function.__module__}:{closure_scope(function).partition(':')[2]}"
         key = f"{scope}.{name}"
@@ -182,18 +186,19 @@ class Kept:
         self._add(key, place)
 
     def has_restored(self, owner: Any, name: str) -> bool:
-        """Whether a restored value for attribute ``name`` is pending, for ``owner``'s class.
+        """Whether a restored value is pending for attribute ``name`` of an object like ``owner``.
 
-        Any object of that class counts, and not only ``owner``.
+        The value may belong to any object of ``owner``'s class.
         """
         found = filter(None, map(_OF_OBJECT.fullmatch, self._restored))
         return any((one[1], one[3]) == (type(owner).__qualname__, name) for one in found)
 
     def held(self, *, arrays: bool = True) -> list[int]:
-        """Return the ids of the live kept values, except those that are kept in parts.
+        """Return the ``id()`` of each kept value, except for those that are kept in parts.
 
-        ``arrays=False`` also leaves out tensors and NumPy arrays, because a restore replaces those
-        and does not write into them.
+        Callers use the ids to recognize objects that are saved already.  ``arrays=False`` also
+        leaves out tensors and NumPy arrays: a restore replaces them instead of writing into them,
+        so other references to them are not restored.
         """
         values = (one for one in map(_value, self._places().values()) if not is_kept_in_parts(one))
         return [
@@ -201,13 +206,14 @@ class Kept:
         ]
 
     def values(self) -> dict[str, Any]:
-        """Return the live kept values by key.  One that is unset at present is ``_MISSING``."""
+        """Return the current kept values by key, with ``_MISSING`` for any that is unset."""
         return {key: _value(place) for key, place in self._places().items()}
 
     def in_parts(self) -> set[tuple[object, str]]:
-        """Return the names of the values that are kept in parts, and of their saved attributes.
+        """Return which variables and attributes are kept in parts, and which parts are saved.
 
-        Each name is a pair as in :attr:`names`: an object's id or a scope, and an identifier.
+        Both are in one set.  An attribute appears as ``(id(its object), name)``, and a variable as
+        ``(its module or scope, name)``.
         """
         found: set[tuple[object, str]] = set()
         for place in self._places().values():
@@ -216,11 +222,12 @@ class Kept:
         return found
 
     def state(self) -> dict[str, Any]:
-        """Return the kept values by key, for a snapshot.
+        """Return the kept values by key, for a snapshot.  Unset ones are left out.
 
-        An object is represented by its ``state_dict()`` or its parts, if it is saved that way.
-        Restored values that the script has not passed to :func:`keep` yet are included, so that
-        they are not lost.  The entry ``"#"``, if present, records how the objects are numbered.
+        - An object with a ``state_dict`` appears as ``{"state_dict()": its state}``.
+        - An object that is kept in parts appears as ``{"vars()": its attributes}``.
+        - Pending values that the script has not kept yet are included, so that they are not lost.
+        - The extra key ``"#"``, if present, records the numbering of the objects.
         """
         values = dict(self._restored)
         for key, place in self._places().items():
@@ -236,10 +243,11 @@ class Kept:
         return values | {_NUMBERINGS: json.dumps(numberings)} if numberings else values
 
     def load(self, values: Mapping[str, Any], device: torch.device) -> None:
-        """Restore ``values`` from :meth:`state`: match the kept objects, and assign the values.
+        """Assign ``values``, a saved result of :meth:`state`, to the kept variables and attributes.
 
-        :meth:`start` assigns them again, because set-up code may still overwrite them.  ``device``
-        is used to decode their tensors.
+        The live objects are first matched with the saved ones.  Before the training loop, the
+        values stay pending: set-up code may overwrite them, so :meth:`start` assigns them again.
+        ``device`` is used to decode their tensors.
         """
         self._loaded, self.device, self._batches = dict(values), device, 0
         numberings = json.loads(self._loaded.pop(_NUMBERINGS, "{}"))
@@ -254,10 +262,11 @@ class Kept:
         self._set_all(self._loaded)
 
     def start(self, *, resumed: bool) -> str:
-        """Assign the restored values for the last time, as the training loop begins.
+        """Assign the pending values as the training loop begins, and return a warning or "".
 
-        If the run was ``resumed``, returns a warning that names the kept values that its snapshot
-        lacks, and notes them for the restart check.  Returns "" if there are none.
+        The warning names the kept values that are missing from the restored snapshot.  They are
+        also noted for the restart check.  The result is "" if none is missing, if the run was not
+        ``resumed``, or if the loop has started before in this process.
         """
         self.before_start()
         # If the loop has started before, this is a recovery in place.
@@ -279,10 +288,10 @@ class Kept:
         )
 
     def before_batch(self) -> None:
-        """Count a batch that is about to be drawn.
+        """Count a batch that is about to be drawn; at the first one, stop matching objects.
 
-        The first batch after a restore ends the matching of kept objects, and drops the restored
-        values of saved objects that the script will not create again.
+        The count begins again with each restore.  The first batch also drops the pending values of
+        saved objects that the script will not create again, such as those of a finished epoch.
         """
         self._batches += 1
         if self._batches > 1:
@@ -295,7 +304,10 @@ class Kept:
         self._loaded = {}
 
     def remember(self, undo: ExitStack, device: torch.device) -> None:
-        """Copy the kept values now, and make closing ``undo`` assign those copies back."""
+        """Copy the kept values now, and register a callback on ``undo`` that assigns the copies.
+
+        Closing ``undo`` thus resets the values.  ``device`` is used to decode their tensors.
+        """
         values = decode_tree(encode_tree(self.state()), device)
         values.pop(_NUMBERINGS, None)
         self.device = device
@@ -304,10 +316,11 @@ class Kept:
     def put_back(
         self, saved: Mapping[str, Any], device: torch.device, chosen: Callable[..., bool]
     ) -> None:
-        """Reset some of the kept values to ``saved``, an earlier result of :meth:`state`.
+        """Reset the kept values that ``chosen`` selects to their entries in ``saved``.
 
-        A value is reset if ``chosen(live value, its entry in saved, its entry in state())`` is
-        true.
+        ``saved`` is an earlier result of :meth:`state`.  ``chosen`` gets three arguments: the live
+        value, its entry in ``saved``, and its entry in the current :meth:`state`.  ``device`` is
+        used to decode tensors.
         """
         self.device, now = device, self.state()
         for key, place in self._places().items():
@@ -337,8 +350,9 @@ class Kept:
     def _match(self, kind: str) -> list[Instance]:
         """Match the live objects of the class named ``kind`` with the saved ones.
 
-        Returns the objects whose number has changed, and makes their saved values pending again.
-        Once a batch has been drawn since the restore, it does nothing and returns [].
+        Returns the objects whose number has changed.  The values that were saved under their new
+        numbers become pending again, for the caller to assign.  If a batch has been drawn since the
+        restore, this does nothing and returns [].
         """
         instances = self._objects[kind]
         if self._batches:
@@ -409,10 +423,11 @@ def _filled(live: Any, saved: Any) -> Any:
 
 
 def _set_parts(key: str, value: Any, saved: Mapping[str, Any], *, complete: bool) -> None:
-    """Assign the ``saved`` attributes, whose keys are dotted paths, to the kept object ``value``.
+    """Restore ``value``, an object that is kept in parts, by assigning its ``saved`` attributes.
 
-    If an object along a path is missing, that attribute is skipped.  With ``complete`` this raises
-    StateError instead, which names the kept value by its ``key``.
+    The keys of ``saved`` are dotted paths: ``"meter.total"`` means ``value.meter.total``.  If
+    ``value.meter`` is missing or None, the entry is skipped, or StateError is raised if
+    ``complete`` is true.  ``key`` names ``value`` in that error.
     """
     for path, part in saved.items():
         *through, name = path.split(".")

@@ -43,10 +43,11 @@ def has_state(kind: type) -> bool:
 
 
 def can_store(value: Any, depth: int = 0) -> bool:
-    """Whether a snapshot can store ``value`` whole.
+    """Whether a snapshot can store ``value`` whole, as it can a number or a list of arrays.
 
-    Only the first items of a container are checked, and only a few levels deep.  ``depth`` is the
-    level of the recursion.  A leaf tensor that requires a gradient can't be stored.
+    The result is False for an ordinary object of the script, and for a leaf tensor that requires a
+    gradient.  Only the first items of a container are checked, and only a few levels deep.
+    ``depth`` counts those levels in recursive calls.
     """
     kind = type(value)
     if value is None or issubclass(kind, _SIMPLE):
@@ -84,10 +85,11 @@ def is_kept_in_parts(value: object) -> bool:
 
 
 def kept_parts(value: Any) -> Iterator[tuple[str, Any, str, Any]]:
-    """Yield ``(dotted path, holder, name, attribute)`` for each storable attribute of ``value``.
+    """Yield ``(path, holder, name, attribute's value)`` for each storable attribute of ``value``.
 
-    ``holder`` is the object that has the attribute.  The search descends a few levels into
-    attributes whose class is from the same top-level package as the class of ``value``.
+    Nested objects are searched too, a few levels deep, if their class is from the same top-level
+    package as ``value``'s class.  For example, ``value.meter.total`` gives
+    ``("meter.total", value.meter, "total", 3.5)``.
     """
     package = _package(type(value))
     # The depth is taken from the path, which counts the dots in an attribute's name too.

@@ -16,7 +16,10 @@ from ftrain.checkpoint.formats.value_types import (
 
 
 def has_built_in_factory(value: defaultdict[Any, Any]) -> bool:
-    """Whether a snapshot can hold the defaultdict's factory."""
+    """Whether ``value.default_factory`` is None or a standard type that a snapshot can store.
+
+    Examples are ``int``, ``list`` and ``Counter``.  A lambda can't be stored.
+    """
     # Comparing with == would call the __eq__ of a factory that is the script's object.
     return id(value.default_factory) in map(id, FACTORIES.values())
 
@@ -24,8 +27,8 @@ def has_built_in_factory(value: defaultdict[Any, Any]) -> bool:
 class ValueCheck:
     """Finds values that a snapshot can encode, but that a restart could not restore faithfully.
 
-    Create it at the point of the script where state is restored.  It notes which modules and
-    globals exist then, because an instance of a class that is defined later can't be decoded.
+    One such value is an instance of a class that the script defines only after the point where
+    state is restored.  Create the check at that point: it notes which modules and globals exist.
     """
 
     def __init__(self) -> None:
@@ -33,7 +36,11 @@ class ValueCheck:
         self._globals = set(vars(sys.modules["__main__"]))
 
     def __call__(self, value: Any) -> str:
-        """Return why ``value`` is refused, as a phrase to follow its name, or "" if it is fine."""
+        """Return why a restart could not restore ``value``, or "" if no problem is found.
+
+        The text continues a sentence that begins with the value's name: "requires a gradient, ...".
+        The items of a container are not checked.
+        """
         kind = type(value)
         if isinstance(value, torch.Tensor):
             if value.requires_grad and value.is_leaf:

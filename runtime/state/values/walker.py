@@ -1,9 +1,12 @@
 """Fingerprints any Python value, to tell later whether it is the same, changed or unknown.
 
 A :class:`Walker` *reads* a value: it walks through the value's parts and returns a
-:class:`Reading`, which has their hash.  The *budget* limits how much of one value is read.  The
-*allowance* limits the work for all values together.  A tensor contributes a *sample*, a few of its
-elements, which may arrive from a GPU later.
+:class:`Reading`, which has their hash (the *digest*).  A tensor contributes a *sample*, a few of
+its elements, which may arrive from a GPU later.
+
+There are two limits.  The *budget* applies to each value, and a value that exceeds it is read only
+in part.  The *allowance* limits the work for all values together.  One value may use half of what
+remains of it, and a value that needs more is *left out*: its reading says nothing about it.
 
 The walker runs none of the script's code, such as ``__eq__``, ``__len__`` or a property.  It
 advances no iterator, keeps no tensor alive, and waits for no GPU.
@@ -96,7 +99,7 @@ _SCALARS: dict[type, Callable[[Any], Any]] = {
 
 
 class _TooLargeError(Exception):
-    """Reading a value takes more work than the part of the allowance that one value may use."""
+    """Aborts the reading of a value that needs too much of the allowance, so it is left out."""
 
 
 class Change(Enum):
@@ -123,7 +126,10 @@ class Holds(Flag):
 
 @dataclass(slots=True, eq=False)
 class Reading:
-    """The fingerprint of a value at one time.  ``==`` holds if :meth:`compare` returns SAME."""
+    """The fingerprint of a value at one time.
+
+    Two readings are equal (``==``) if :meth:`compare` returns SAME.
+    """
 
     host_digest: int = 0  # of all but the tensors' samples
     holds: Holds = Holds.NOTHING
@@ -152,8 +158,11 @@ class Reading:
     def compare(self, later: Reading, *, wait: bool = True) -> Change:
         """Return whether the value has changed between this reading and a ``later`` one.
 
-        Both must come from the same process.  The result is UNKNOWN if no difference was found but
-        a part was not read.  With ``wait=False``, that includes a sample that is still on a GPU.
+        Both readings must come from the same process.  The result is UNKNOWN in these cases:
+
+        - Either reading was left out.
+        - No difference was found, but a part was over the budget or is an unreadable iterator.
+        - No difference was found so far, ``wait`` is False, and a sample is still on a GPU.
         """
         if self.left_out or later.left_out:
             return Change.UNKNOWN
@@ -174,8 +183,8 @@ class Walker:
     """Reads values, and returns a :class:`Reading` (a fingerprint) of each.
 
     It looks into containers, torch modules, optimizers, dataclasses, namespaces, objects with a
-    ``state_dict``, and the script's own objects, functions, classes and Python modules.  Any other
-    object, such as a file or a logger, is a *handle*: only its class and identity are recorded.
+    ``state_dict``, and the script's own objects, functions, classes and Python modules.  For any
+    other object, such as a file or a logger, it records only the class and the identity.
 
     Args:
         skipped: the ids of objects that are not read, such as those that a restore writes to.
@@ -185,11 +194,10 @@ class Walker:
             ``state_dict``, which may make new tensors at each call.
         follows_code: also read the script's closures and globals, and the plain attributes of its
             classes and torch modules.
-        kept: the attributes and variables that are not read, as pairs of the owner's id (or the
-            variable's scope) and the name.
-        allowance: its ``work`` is the limit for all values together, and the walker subtracts from
-            it.  A value that does not fit is left out as a whole, so the allowance changes no
-            digest.
+        kept: the attributes and variables that are not read, because ``ftrain.keep`` saves them.
+            Each is ``(id(its object), name)`` or ``(its scope, name)``.
+        allowance: the walker subtracts the cost of each reading from ``allowance.work``.  With
+            None, each call of :meth:`of` or :meth:`of_each` gets a fresh default allowance.
     """
 
     def __init__(
@@ -230,10 +238,11 @@ class Walker:
         return readings
 
     def start(self, value: Any) -> Reading:
-        """Return a reading of ``value`` that lacks its tensors' sample until :meth:`take_sample`.
+        """Read ``value`` and return its reading, but put off sampling its tensors.
 
-        The work is subtracted from the allowance; if it is too much, the reading is marked
-        ``left_out``.  Call this under ``torch._C.DisableTorchFunction()``.
+        Call :meth:`take_sample` afterwards, which completes all such readings at once.  The work is
+        subtracted from the allowance, and a value that needs too much is left out.  Call this
+        method under ``torch._C.DisableTorchFunction()``.
         """
         self._units_max = self._allowance.work_for_one_value()
         if id(value) not in self._readings:
@@ -245,7 +254,10 @@ class Walker:
         return reading
 
     def take_sample(self) -> None:
-        """Sample the tensors that :meth:`start` has found, and give the sample to its readings."""
+        """Complete the readings that :meth:`start` has returned since the previous call.
+
+        This samples all of their tensors together, and attaches the sample to the readings.
+        """
         tensors, self._tensors, self._seen = self._tensors, [], dict[int, object]()
         readings, self._readings = self._readings, {}
         sample = Sample(tensors, self._budget.elements) if tensors else None
@@ -253,12 +265,13 @@ class Walker:
             reading.sample = sample if reading.span is not None else None
 
     def views_of(self, value: Any) -> tuple[View, ...]:
-        """Return the functions that list the parts of ``value`` on which its digest depends.
+        """Return *views* for ``value``: functions that list its direct items or attributes.
 
-        A ``Watch`` (``watch.py``) uses these *views* to notice a change without a new reading.  The
-        result is () if there are no parts to watch.  Raises UnwatchableError for a value such as a
-        tensor, which can change without a part being replaced.  The views don't cover what
-        ``follows_code`` adds.
+        A ``Watch`` (``watch.py``) calls the views to see whether one of these parts was replaced,
+        which is cheaper than a new reading.  Parts that only ``follows_code`` reads are not listed.
+
+        Returns () if ``value`` is skipped or has no parts to watch, like a file or an enum member.
+        Raises UnwatchableError if views would not show a change, as for a tensor.
         """
         if id(value) in self._skipped:
             return ()
@@ -291,9 +304,10 @@ class Walker:
             raise _TooLargeError
 
     def _affordable(self) -> int:
-        """Return a number of items that is just too large for the work left for the current value.
+        """Return how many items of a container or attributes of an object are worth copying.
 
-        Callers copy at most that many, because the value is left out anyway if it has more.
+        That many would already exceed the current value's part of the allowance.  The value would
+        then be left out, so copying more would be wasted.
         """
         return (self._units_max - self._reading.units + 1) * ATOMS_PER_UNIT
 
@@ -468,11 +482,11 @@ class Walker:
             self._reading.holds |= Holds.ITERATORS
 
     def _module(self, module: Module, depth: int) -> None:
-        """Add a torch module's parameters, buffers and submodules to the reading.
+        """Add a torch module's parameters, buffers and submodules to the current reading.
 
-        They are too many for the budget's ``items``, so they don't count against that limit.  With
-        ``follows_code``, the other attributes of the script's and torchmetrics' modules are read
-        too.
+        These don't count against the budget's limit on items, because a model has too many.  With
+        ``follows_code``, the module's plain attributes are read too, if its class comes from the
+        script or from torchmetrics.
         """
         held, kind = self._unkept(id(module), self._attributes(module)), type(module)
         self._seen[id(module)] = module
@@ -517,9 +531,9 @@ class Walker:
             self._add(Globals(globals_of(value)), depth)
 
     def _namespace(self, value: Globals, depth: int) -> None:
-        """Add a Python module's globals to the reading, except kept ones and ``_private`` names.
+        """Add the global variables in ``value`` to the current reading, unless it has them already.
 
-        The training loop's variables are filtered in the same way.
+        Names that begin with ``_``, and variables that ``ftrain.keep`` saves, are not read.
         """
         if id(held := value.variables) not in self._skipped and id(held) not in self._seen:
             self._spend(len(held) // ATOMS_PER_UNIT)
@@ -591,12 +605,14 @@ def _has_own_attributes(container: type) -> bool:
 
 
 def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
-    """Whether an instance of ``kind`` has state in its attributes, so the walker reads them.
+    """Whether the walker should read the attributes of instances of the class ``kind``.
 
-    This holds for namespaces, ``UserDict``, ``UserList``, most dataclasses, classes with a
-    ``state_dict``, and classes whose module name ``is_own`` accepts (by default the script's).  It
-    never holds for ftrain's and tqdm's classes, or for a data loader, whose position belongs to its
-    iterator.
+    - True for namespaces, ``UserDict``, ``UserList``, most dataclasses, and classes with a
+      ``state_dict``.
+    - True if ``is_own`` accepts the name of the class's module.  By default it accepts the script's
+      modules.
+    - Always False for ftrain's and tqdm's classes.  Also False for a data loader, because its
+      position is in its iterator.
     """
     bases = set(map(id, classes(kind)))
     if is_loader(kind) or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):
@@ -608,9 +624,10 @@ def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
 
 
 def view_method(method: MethodType) -> Collection[Any]:
-    """Return a bound method's function in a tuple, or () if that is not a Python function.
+    """Return ``(method.__func__,)``, or () if that is not a Python function.
 
-    A ``Watch`` uses this view because a method is read by its name, which its function decides.
+    A ``Watch`` (``watch.py``) calls this to notice that a bound method now has another function.
+    The method's digest depends on that function's name.
     """
     return (method.__func__,) if type(method.__func__) is FunctionType else ()
 

@@ -1,9 +1,10 @@
 """Keeps other jobs out of the directories of a run that has no launcher to do that.
 
-A *lock* on the checkpoint directory makes a second job refuse to start.  *Claims*
-(``checkpoint/storage/claim.py``) show later whether a directory was deleted or taken over.
+A *lock* on the checkpoint directory makes a second job refuse to start.
 
-A claim is an empty folder that a job creates in a directory to mark that directory as its own.
+A *claim* is an empty folder that a job creates in a directory to mark that directory as its own
+(``checkpoint/storage/claim.py``).  If the claim disappears, the job knows that the directory was
+deleted, or taken over by another job.
 """
 
 from __future__ import annotations
@@ -70,9 +71,10 @@ class DirectoryGuard:
                 _close_lock(path)
 
     def add_claims(self, run: Claim | None, checkpoints: Claim | None) -> None:
-        """Create this job's claims in the run and checkpoint directories, and keep them for checks.
+        """Create this job's claims in the run directory and in the checkpoint directory.
 
-        An argument is None if that directory gets no claim.
+        They are stored in :attr:`claims` for later checks.  Pass None for a directory that should
+        get no claim.
         """
         self.claims = Ownership(run, checkpoints, on_emptied=self._on_emptied)
 
@@ -100,8 +102,10 @@ class DirectoryGuard:
     def prepare_checkpoint(self) -> bool:
         """Check this job's claims before a checkpoint is written, and remove other jobs' claims.
 
-        If a claim is missing, this waits several seconds to see whether it comes back.  Returns
-        whether the job has lost its earlier checkpoints since the previous call.
+        If a claim is missing, this waits several seconds to see whether it comes back.
+
+        Returns True if, since the previous call, the checkpoint directory was found deleted or
+        taken over and the job has got an empty one to save into.  False is the normal result.
         """
         assert self.claims is not None
         self.claims.settle()

@@ -1,7 +1,10 @@
-"""Writes one rank's file of a checkpoint, for the standalone backend.
+"""Writes one rank's file of a checkpoint, when the ranks write checkpoints themselves.
 
 The rank normally copies its state into a buffer in host memory, and writes the file from that
 snapshot.  The *capture engine* (``checkpoint/capture/engine.py``) makes the copy.
+
+Elsewhere the engine gets its buffers (*slots*) from a snapshot manager.  Here :class:`LocalSlots`
+stands in for that manager, so several of its methods have nothing to do.
 """
 
 from __future__ import annotations
@@ -62,9 +65,10 @@ class LocalSlots:
         return None if self.held is None else self.image
 
     def reserve(self, image_bytes: int) -> None:
-        """Allocate a buffer of ``image_bytes``, unless the present one is large enough.
+        """Allocate a buffer of ``image_bytes`` bytes, unless the present one is large enough.
 
-        A smaller buffer is dropped with its snapshot.  Raises MemoryShortError if allocation fails.
+        Allocating drops the old buffer and the snapshot in it.  Raises MemoryShortError if the
+        allocation fails.
         """
         if self._map is None or len(self._map) < image_bytes:
             self.close()
@@ -88,9 +92,10 @@ class LocalSlots:
         return self.image
 
     def enter(self) -> None:
-        """Pin the buffer's memory for fast copies from the GPUs, unless it is pinned already.
+        """Pin the buffer's memory, so that copies from the GPUs into it are fast.
 
-        The pages of a buffer that is not pinned are allocated when they are first written.
+        Does nothing if there is no buffer, or if this was done for the buffer before.  If pinning
+        fails, the buffer can still be used.
         """
         if self._map is not None and self._pinned is None:
             pin = partial(pin_or_warn, gpus=self.gpus, warn=self._note)
@@ -114,7 +119,10 @@ class LocalSlots:
         """Do nothing: there is no snapshot manager to tell that a snapshot has begun."""
 
     def sealed(self, version: VersionId, held: Held) -> None:
-        """Record that the snapshot in the buffer is complete, by storing its summary ``held``."""
+        """Mark the snapshot in the buffer as complete, so that :meth:`sealed_image` returns it.
+
+        The capture engine calls this after its copy.  ``held`` is its summary of the snapshot.
+        """
         self.held = held
 
     def fileno(self) -> int:
@@ -122,7 +130,10 @@ class LocalSlots:
         return -1
 
     def poll(self) -> FinishRequest | None:
-        """Return None: no request to finish another rank's snapshot ever arrives."""
+        """Return None, which tells the capture engine that it has no request to serve.
+
+        Only a snapshot manager would send one, to have a dead rank's snapshot completed.
+        """
         return None
 
     def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
@@ -133,13 +144,15 @@ class LocalSlots:
 
 
 class RankFileWriter:
-    """Writes this rank's files, from a copy of its state in host memory if there is room for one.
+    """Writes this rank's file of each checkpoint.
 
-    Otherwise it *streams*: it reads the live tensors piece by piece.  Once it has had to stream,
-    it does so for all later files.
+    If there is room, it copies the state to host memory and writes the copy.  Otherwise it
+    *streams*: it writes the live tensors piece by piece.  Once it has had to stream, it streams all
+    later files too.
 
     Args:
-        streams: it is known already that there is no room for a copy.
+        note: shows a message to the user.
+        streams: stream from the start, because the caller knows that a copy would not fit.
     """
 
     def __init__(
@@ -169,11 +182,12 @@ class RankFileWriter:
     ) -> bool:
         """Write this rank's file of checkpoint ``version``, and return True once it is written.
 
-        Returns False if the state could not be copied to host memory; the engine's statistics then
-        have the reason.  An error of the store is raised.
+        The state is copied to host memory first if there is room, and is otherwise written straight
+        from ``tensors``.  Returns False if the copy fails; ``engine.statistics()`` then has the
+        reason.  Errors from ``store`` are raised.
 
         Args:
-            fence: the generation number under which the store files the checkpoint.
+            fence: the number of the generation that writes the checkpoint.
             identity: given a version and a rank, returns the header fields that identify the file.
             small: the non-tensor state.
             collectives: how many collectives the rank had enqueued at this step boundary.

@@ -1,9 +1,10 @@
 """The backend with which the ranks write checkpoints themselves.
 
 It is used without ``ftrain launch``, and under the launcher if there are no snapshots.  Training
-pauses for each checkpoint, which is a collective:
+pauses for each checkpoint, which all ranks write together:
 
-1. The ranks vote on whether to save or stop at this boundary.  :class:`Looks` spaces the votes.
+1. The ranks *vote*, in a small collective, on whether to save or stop at this boundary.  One
+   rank's wish is enough.  :class:`Looks` decides at which boundaries they vote.
 2. Each rank writes its file (``rank_file.py``).
 3. If all have succeeded, rank 0 publishes the checkpoint by writing its manifest.
 
@@ -12,7 +13,8 @@ restore, guards the directories (``directory_guard.py``) and handles the stop si
 
 *Boundary* N is the point after N completed steps.  A checkpoint is identified by its step and its
 *fence*, the number of the generation that wrote it.  A *claim* is an empty folder with which a job
-marks a directory as its own.
+marks a directory as its own.  The job has *lost* the directory if that was deleted, or taken over
+by another job.
 """
 
 from __future__ import annotations
@@ -87,9 +89,10 @@ _POLL_S = 0.02
 
 
 class Looks:
-    """Schedules the ranks' votes on saving or stopping, which are too slow for every step.
+    """Decides at which boundaries the ranks vote, because a vote in every step would be too slow.
 
-    The schedule counts steps, because the ranks' clocks differ.  Rank 0 converts time to steps.
+    The aim is a vote every ``every_s`` seconds, or every second if that is shorter.  The ranks'
+    clocks differ, so rank 0 converts this time into a number of steps, which all ranks then count.
     """
 
     def __init__(self, every_s: float) -> None:
@@ -108,10 +111,11 @@ class Looks:
         return step >= self._next_step
 
     def proposal(self, step: int, now_s: float) -> int:
-        """Return how many steps should pass until the next vote, judging by the recent speed.
+        """Return how many steps should pass until the next vote.  Rank 0 calls this at each vote.
 
-        The speed is measured since the previous call, so this also records ``step`` and ``now_s``.
-        The result is at least 1, and at most twice the present gap between votes.
+        The number is the wanted time between votes, multiplied by the steps per second since the
+        previous call.  It is at least 1, and at most twice the present gap between votes.
+        ``step`` and ``now_s`` are recorded for the next call.
         """
         steps = 1
         if self._proposed_s is not None and now_s > self._proposed_s:
@@ -276,10 +280,11 @@ class StandaloneBackend:
         self._directory_lost = False
 
     def _open_store(self, launch: str) -> None:
-        """Create the checkpoint store, and the publisher that writes its manifests.
+        """Create the objects that write checkpoint files (the store) and manifests (the publisher).
 
-        ``launch`` is the ID of this launch, which names its claim on the checkpoint directory.  It
-        is "" while a run without a launcher has no ID yet.
+        ``launch`` is the ID of this start of the job, and names the job's claim on the checkpoint
+        directory.  Without a launcher it is "" at first, which means no claim, and
+        :meth:`_add_claims` calls this again once the ranks have an ID.
         """
         config = self._config
         context = self._environment.context
@@ -302,11 +307,14 @@ class StandaloneBackend:
     def restore(
         self, state: TrainingState, progress: RestoreProgress | None = None
     ) -> dict[str, Any] | None:
-        """Load into ``state`` what the coordinator has planned, or the newest usable checkpoint.
+        """Load the saved state into ``state``; return its non-tensor part, or None for a new run.
 
-        Returns the non-tensor state, or None for a new run.  It also sets the fence of this
-        launch's checkpoints.  Without a launcher, rank 0 first locks and claims the directories,
-        and all ranks raise RunDirectoryError if another job holds the lock.
+        The source is the newest usable checkpoint, or the coordinator's choice if the backend was
+        created with ``planned``.  RestoreError is raised if there are checkpoints but none is
+        usable.  This also sets the fence for the checkpoints that will be written.
+
+        Without a launcher, rank 0 first locks and claims the directories.  All ranks raise
+        RunDirectoryError if it can't get the lock, as when another job holds it.
         """
         environment = self._environment
         context = environment.context
@@ -413,11 +421,13 @@ class StandaloneBackend:
         return _RestoreResult(small)
 
     def _continue_from(self, version: DurableVersion, *, admitted: bool) -> None:
-        """Record that the run resumes from checkpoint ``version``, the parent of those it writes.
+        """Record that the run resumes from checkpoint ``version``.
 
-        Without a launcher, rank 0 also marks the older checkpoints that may be deleted when the
-        disk is full.  ``admitted`` is False if the checkpoint belongs to another run or trainer and
-        was not loaded; :meth:`tell_resume` then does not announce it.
+        New checkpoints will name it as their parent.  Without a launcher, rank 0 also marks the old
+        checkpoints that may be deleted if the disk fills up.
+
+        ``admitted`` is False if the checkpoint was not loaded, because it belongs to another run or
+        trainer.  The only difference is that :meth:`tell_resume` then prints nothing.
         """
         if admitted:
             self._resume_to_tell = version
@@ -429,10 +439,11 @@ class StandaloneBackend:
             self._publisher.mark_expendable()
 
     def tell_resume(self) -> None:
-        """Tell the user, once, from which step and checkpoint a run without a launcher resumes.
+        """Tell the user, once, from which step and checkpoint the run resumes.
 
-        This is separate from :meth:`restore`, because the Session must know first how to number its
-        steps.
+        Only rank 0 does so, and only if it has loaded a checkpoint without a launcher.
+        :meth:`restore` can't show this message, because the Session does not know yet which step
+        number the user should see.
         """
         version = self._resume_to_tell
         if version is not None:
@@ -440,9 +451,11 @@ class StandaloneBackend:
             self._tell(f"resumes at step {own_step(version.step)} from {version.path}")
 
     def _follow_plan(self, state: TrainingState, context: RankContext) -> None:
-        """Record what the run continues from, after the coordinator's plan has been restored.
+        """Record where the run resumes, after the state that the coordinator chose was restored.
 
-        If the state came from a snapshot in memory, this also requests a checkpoint.
+        This sets the fence and the parent of the next checkpoints.  If the state came from a
+        checkpoint, its step counts as saved.  If it came from a snapshot in memory, a checkpoint is
+        requested, because that snapshot is not kept.
         """
         plan = context.formation.restore
         self._topology = state.adopted_topology or self._topology
@@ -457,10 +470,10 @@ class StandaloneBackend:
             self._saved_step = step
 
     def _refuse_skips(self, step: int) -> None:
-        """Raise UsageError if batches from ``step`` on must be skipped, and there is no launcher.
+        """Raise UsageError if a run without a launcher would have to skip batches from ``step`` on.
 
-        A rollback stores such skips with the checkpoints.  Only a launcher's restore plan applies
-        them.
+        ``ftrain checkpoints rollback --skip`` stores such batches in the checkpoint directory, and
+        only a job under the launcher can skip them.
         """
         if self._environment.context is not None:
             return
@@ -478,26 +491,31 @@ class StandaloneBackend:
             self._tell(not_all_usable_text(self._store.directory, problems, step))
 
     def _tell(self, text: str) -> None:
-        """Show a message on rank 0, unless there is a launcher, which reports it itself."""
+        """Show ``text`` to the user, but only on rank 0 of a run without a launcher.
+
+        A launcher reports the same events itself.
+        """
         if self._environment.rank == 0 and self._environment.context is None:
             self._note(text)
 
     # ---- owning the directories
 
     def _lock_directory(self) -> str:
-        """Lock the checkpoint directory, on rank 0 of a run that saves without a launcher.
+        """Lock the checkpoint directory against other jobs, and return the error message or "".
 
-        Returns the error message if locking fails, and "" in every other case.
+        The result is "" on success.  It is also "" where no lock is needed: on ranks other than 0,
+        under a launcher, and if checkpoints are disabled.
         """
         if self._environment.rank or self._environment.context or not self._config.enabled:
             return ""
         return self._guard.lock(self._store.directory)
 
     def _add_claims(self, launch: str) -> None:
-        """Reopen the store under the ID ``launch``, and have rank 0 claim the directories.
+        """Have rank 0 create this job's claims, which are named after the ID ``launch``.
 
-        Other jobs' claims stay until this job's first checkpoint, because this job may only want to
-        read.
+        Every rank also reopens the checkpoint store, so that it can write only while the claim
+        exists.  Other jobs' claims stay until this job's first checkpoint, because this job may
+        only want to read.
         """
         self._open_store(launch)
         if self._environment.rank == 0:
@@ -508,15 +526,18 @@ class StandaloneBackend:
             self._unmark_expendable()
 
     def _unmark_expendable(self) -> None:
-        """Remove the marks that let any writer delete checkpoints when the disk is full."""
+        """Remove the marks that allow old checkpoints to be deleted when the disk is full.
+
+        Only rank 0 of a run without a launcher does so, and only while its claim exists.
+        """
         if self._guard.claims is not None and self._claim_exists():
             self._publisher.unmark_expendable()
 
     def _claim_exists(self) -> bool:
         """Whether this job's claim is still in the checkpoint directory; True if it needs none.
 
-        Callers check this before they change the directory, which would wait for a missing claim.
-        An error of the file system gives False.
+        An error of the file system gives False.  Callers check this before they delete something
+        there, because without the claim the deletion would block for many seconds.
         """
         with suppress(OSError):
             return self._claim is None or self._claim.exists()
@@ -535,26 +556,30 @@ class StandaloneBackend:
     def is_due(self, step: int) -> bool:
         """Whether a checkpoint is due at boundary ``step``.  The ranks may vote to decide that.
 
-        The answer is stored for :meth:`capture`, which the caller may leave out if it is False.
+        The answer is stored, so that :meth:`capture` does not vote again.  If it is False, the
+        caller need not call :meth:`capture`.
         """
         self._decided_due = self._config.enabled and self._decide(step)
         self._decided_step = step
         return self._decided_due
 
     def _decide(self, step: int) -> bool:
-        """Whether a checkpoint is due at boundary ``step``, by vote or by the interval in steps.
+        """Return True if a vote, or the interval in steps, calls for a checkpoint at ``step``.
 
-        It may run a vote.  It records ``step``, so it must be called only once for each boundary.
+        This holds the vote if one is due, so each rank must call it only once for each boundary.
         """
         previous = min(self._previous_step, step - 1)
         self._previous_step = step
         return self._vote(step) or crossed(self._config.durable_every_steps, previous, step)
 
     def _vote(self, step: int) -> bool:
-        """Hold a vote if one is due, and return whether any rank wants to save or to stop.
+        """Hold a vote if one is due, and return True if its result is to save or to stop.
 
-        All ranks get the same answer.  A vote to stop makes ``step`` the boundary to stop at.
-        Under NCCL a vote's result is read one step later, so that the GPU's queue stays full.
+        All ranks get the same answer, which is False if there is no vote.  If the result is to
+        stop, ``step`` is recorded as the boundary at which to stop.
+
+        Under NCCL, the call that starts a vote returns False and the next call returns the result,
+        so that the CPU need not wait for the GPU.
         """
         read_result = self._open_vote
         self._open_vote = None
@@ -576,9 +601,12 @@ class StandaloneBackend:
     def _start_vote(self, step: int) -> Callable[[], list[int]]:
         """Start the collective of a vote, and return a function that waits for its result.
 
-        Each rank contributes three numbers: whether it wants to stop, whether it wants to save, and
-        the steps until the next vote, which only rank 0 proposes.  The result is the maximum of
-        each number over all ranks.
+        The result is a list of three numbers:
+
+        - 1 if a signal has asked any rank to stop, and otherwise 0.
+        - 1 if any rank wants a checkpoint, and otherwise 0.  The reason is a request, the end of
+          the time between checkpoints, or a missing claim.
+        - The number of steps until the next vote, as rank 0 proposes it.
         """
         now_s = time.monotonic()
         is_rank_0 = self._environment.rank == 0
@@ -628,13 +656,14 @@ class StandaloneBackend:
     ) -> bool:
         """Write a checkpoint of boundary ``step`` if one is due, or if ``last`` is true.
 
-        Returns whether the boundary has a checkpoint now.  The result is also True at step 0 and if
-        checkpoints are disabled, where nothing is written.  A failed write is not raised.
+        Returns whether the boundary has a checkpoint now, so a failed write gives False and no
+        exception.  At step 0, or if checkpoints are disabled, it writes nothing and returns True.
 
         Args:
             small: the non-tensor state.
             collectives: how many collectives the rank had enqueued at the boundary.
-            last: no further step may follow.  If the write fails, :attr:`unsaved` says why.
+            last: this may be the run's last boundary.  If the write fails, :attr:`unsaved` is set
+                to a message that says why.
             copied_step_s: not used by this backend.
         """
         if not self._config.enabled or step == 0:
@@ -684,10 +713,14 @@ class StandaloneBackend:
     def _may_write(self, step: int, *, retry: bool) -> bool:
         """Whether the ranks should try to write the checkpoint of ``step``.  All get one answer.
 
-        Without a launcher, rank 0 decides after checking its claims.  It allows a second attempt
-        (``retry``) only if the checkpoints disappeared during the first.  If the job has lost a
-        directory for good, this also makes all ranks stop at ``step``.  Under a launcher, the first
-        attempt is always made and the second never.
+        ``retry`` is False before the first attempt, and True after that has failed.
+
+        - Under a launcher, only the first attempt is allowed.
+        - Without one, an attempt needs the claim on the checkpoint directory, which rank 0 checks.
+          A retry is allowed only if that directory was lost during the first attempt.
+
+        If the job can't continue because it has lost a directory, this also makes all ranks stop at
+        ``step``.
         """
         if self._environment.context is not None:
             # The coordinator watches the directories.
@@ -800,9 +833,10 @@ class StandaloneBackend:
         """Do nothing: memory for ``tensors`` is reserved only when a checkpoint is written."""
 
     def is_quiet(self) -> bool:
-        """Return False, so that the optimizer hook never assumes that this backend was idle.
+        """Return False, so that the optimizer's pre-hook never takes this backend for idle.
 
-        Any boundary may have written a checkpoint, and so have changed :meth:`statistics`.
+        True would promise that :meth:`statistics` are unchanged since the previous update.  But any
+        boundary may have written a checkpoint, which changes them.
         """
         return False
 
@@ -817,8 +851,9 @@ class StandaloneBackend:
     def _catch_signals(self) -> None:
         """Install handlers with which SIGTERM, SIGUSR1 and Ctrl-C ask the ranks to save and stop.
 
-        Each handler works once, and then puts the previous handler back.  None is installed outside
-        the main thread, or for a signal that the script handles or ignores.
+        Each handler puts the previous one back, so a second signal has its usual effect.  Signals
+        that the script handles or ignores are left alone.  Outside the main thread, this does
+        nothing.
         """
         if threading.current_thread() is not threading.main_thread():
             return
@@ -843,9 +878,12 @@ class StandaloneBackend:
     def all_ranks_are_at(self, step: int) -> bool:
         """Wait up to ``launch.stop_grace_s`` for all ranks to call this with the same ``step``.
 
-        Returns whether they did, and all ranks get the same answer.  They meet in the process
-        group's store and not in a collective, because other ranks may still be training.  Without
-        such a store, or with checkpoints disabled, the result is True at once.
+        Returns whether they did, and all ranks get the same answer.  A rank that has left the loop
+        calls this before it saves, because a checkpoint needs all ranks.
+
+        The ranks meet in the process group's key-value store and not in a collective, because some
+        may still be training.  Without that store, or with checkpoints disabled, the result is True
+        at once.
         """
         store, ranks = group_store()
         if store is None or not self._config.enabled:
@@ -872,8 +910,8 @@ class StandaloneBackend:
     def stop(self, step: int) -> int:
         """Tell the user whether boundary ``step`` was saved, and return the script's exit code.
 
-        The code is ``EXIT_SAVED`` if it was saved.  It is 1 if it was not, or if the job stops
-        because it has lost a directory.
+        The code is ``EXIT_SAVED`` if it was saved, and otherwise 1.  If the job stops because it
+        has lost a directory, the code is always 1 and nothing is printed: rank 0 has explained it.
         """
         if self._directory_lost:
             # Rank 0 has already explained it.
