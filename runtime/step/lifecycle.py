@@ -14,7 +14,8 @@ Boundary N is the point after N completed steps.  A step is *open* from ``begin_
 ``end_step``.  An *update* is an optimizer step that changes the weights.  A step is *left out* if
 it trains on nothing: either its batch is skipped, or this replica group is *idle* in it because it
 is slower than the others.  The *fleet* is the set of all replica groups, and the *strategy*
-synchronises this group with them.
+synchronises this group with them.  A *rollback* returns to an earlier saved state, because the
+present one is *bad*, as after a NaN.  It is *in place* if the process is not restarted for it.
 """
 
 from __future__ import annotations
@@ -82,9 +83,10 @@ def no_batch() -> NoReturn:
 
 
 def _of_part(path: str) -> Any:
-    """Return a property that reads and writes an attribute of one of the lifecycle's parts.
+    """Return a property that forwards reads and writes to a nested attribute of the lifecycle.
 
-    ``path`` names both, as in ``"_status.stage"``.  Reading the property costs no Python call.
+    For example, if ``path`` is ``"_status.stage"``, the property stands for ``self._status.stage``.
+    Reading the property costs no Python call.
     """
     part, name = path.split(".")
 
@@ -98,8 +100,8 @@ def _of_part(path: str) -> Any:
 class StepLifecycle:
     """Takes a rank through its steps, in one :class:`Generation` after another.
 
-    The run's state and the lifecycle's parts outlive a generation.  The replica strategy and the
-    observers, which hold all other features, are created anew for each.
+    The run's state and the parts that this module's docstring lists outlive a generation.  The
+    replica strategy and the observers are created anew for each generation.
     """
 
     # The stage, and the members of the parts that ``observers/views.py`` offers to observers.
@@ -180,9 +182,10 @@ class StepLifecycle:
     # ---- generations
 
     def _open(self, environment: RankEnvironment, *, first: bool) -> None:
-        """Create a generation with its observers and strategy, and restore the planned state.
+        """Create a generation with its observers and strategy, and restore the run's state.
 
-        ``first`` is True for the Session's first generation, which may have nothing to restore.
+        ``environment`` holds the restore plan, which says what to restore.  ``first`` is True for
+        the Session's first generation, the only one that may have nothing to restore.
         """
         self._status.reset()
         self._hooks.reset()
@@ -215,9 +218,10 @@ class StepLifecycle:
         self.restoring = False
 
     def _plan_skips(self) -> None:
-        """Prepare to skip the batches that the restore plan names.
+        """Prepare to skip the bad batches that the restore plan lists, when the loop reaches them.
 
-        Raises SessionError if a job with replica groups has such batches, or is configured to skip.
+        Replica groups can't skip batches.  With them, this raises SessionError if the plan lists
+        any batch, or if the configuration allows skipping.
         """
         plan = self.generation.plan
         batch = self._batch_settings
@@ -293,10 +297,10 @@ class StepLifecycle:
         self.generation.close()
 
     def discard_steps(self) -> None:
-        """Keep all further steps of this generation out of snapshots, records and observers.
+        """Keep all further steps of this generation out of snapshots and step records.
 
-        The steps still run.  This is for a rank whose collectives return wrong values from now on.
-        Any thread may call it.
+        The steps still run, but the observers no longer hear of them.  Call it, from any thread,
+        when the rank's collectives will return wrong values from now on.
         """
         self._status.discarding = True
         self._announcer.mute()
@@ -305,11 +309,12 @@ class StepLifecycle:
             call()
 
     def open_generation(self, environment: RankEnvironment) -> None:
-        """Open the next generation in this process, and restore its plan over the live state.
+        """Open the next generation in this process, and restore saved state into the live objects.
 
-        Every rank has to call it, after :meth:`close_generation`.  ``environment`` holds the plan.
-        The rank, the world size and the process group objects stay the same.  A loop over
-        ``steps()`` continues at the restored step; one over ``epochs()`` has to be entered again.
+        ``environment`` holds the restore plan, which says what to restore.  Every rank has to call
+        this, after :meth:`close_generation`.  The rank, the world size and the process group
+        objects stay the same.  A loop over ``steps()`` continues at the restored step, but a loop
+        over ``epochs()`` has to be entered again.
 
         Raises RestoreError, and leaves the live state unusable, if nothing can be restored.
         """
@@ -332,8 +337,8 @@ class StepLifecycle:
     def start(self) -> None:
         """Prepare for the generation's first step, and tell the observers that the loop starts.
 
-        A new run snapshots its initial state, and a restored run gets its saved RNG state back.
-        The stage goes from NEW to BETWEEN_STEPS; in any other stage this does nothing.
+        A new run offers its initial state for a snapshot, and a restored run gets its saved RNG
+        state back.  The stage goes from NEW to BETWEEN_STEPS.  In any other stage nothing happens.
         """
         run = self.run
         if self._status.stage is not NEW:
@@ -370,11 +375,13 @@ class StepLifecycle:
         self.generation.report_start(self.run.step, saved=True)
 
     def begin_step(self, draw: Callable[[], Any]) -> bool:
-        """Begin the next step that the loop's body has to run, and return True.
+        """Fetch a batch with ``draw`` into :attr:`batch`, open a step for it, and return True.
 
-        ``draw`` fetches the step's batch, which is stored in :attr:`batch`.  Steps that are left
-        out are normally begun and ended in here, without the body.  Returns False if all steps are
-        done, ``draw`` raised StopIteration, or the run has stopped.
+        Returns False, with no step open, if all steps are done, ``draw`` raised StopIteration, or
+        the run has stopped.
+
+        If a step is left out, this method ends it and begins the next one.  The caller sees such a
+        step only if its loop handles skips itself, or if only the loop's body can fetch the batch.
         """
         status = self._status
         # A step that is left out ends here without its body, unless the loop enters such steps or
@@ -398,7 +405,7 @@ class StepLifecycle:
 
     @property
     def idle_update(self) -> bool:
-        """Whether this replica group was idle in the step just ended, and the others updated."""
+        """Whether this replica group was idle in the last step, while the others made an update."""
         return self._status.idle and self.run.step % self._batch_settings.accumulate == 0
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
@@ -452,7 +459,11 @@ class StepLifecycle:
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
-        """Record in the status whether the next step is left out, and fetch its batch."""
+        """Fetch the next step's batch with ``draw``, and return it.
+
+        It first records in the status whether that step is left out.  The observers are told
+        before and after the fetch.
+        """
         status = self._status
         began_ns = time.monotonic_ns()
         try:
@@ -472,12 +483,11 @@ class StepLifecycle:
     def end_step(self, before_snapshot: Callable[[], None] | None = None) -> None:
         """End the open step: count it, write its record, and start a snapshot if one is due.
 
-        Only a step with an update gets a snapshot.  If an observer finds the state bad, the rank
-        rolls back or raises.  The step is not counted if the strategy or an observer wants the body
-        to run again for it.
+        ``before_snapshot`` is called between the record and the snapshot.  Only a step with an
+        update gets a snapshot.  If an observer finds the state bad, the rank rolls back or raises.
 
-        Args:
-            before_snapshot: called after the step is counted, and before its snapshot.
+        If the strategy or an observer wants the step repeated, it is closed without being counted.
+        After :meth:`discard_steps`, the step is closed and only the step number advances.
         """
         run = self.run
         status = self._status
@@ -539,10 +549,10 @@ class StepLifecycle:
             self.snapshots.boundaries.script_ran()
 
     def _at_boundary(self, now_ns: int) -> bool:
-        """Start the snapshot if one is due, check the state, and announce the end of the step.
+        """After a step, start a snapshot if one is due, and tell the observers that the step ended.
 
-        Returns True normally.  Returns False, without telling the observers that the step has
-        ended, if the state is bad and will be rolled back.
+        Returns True normally.  If an observer finds the state bad, the step's end is not announced.
+        This method then requests a rollback in place and returns False, or raises if it can't.
         """
         status = self._status
         for call in self._announcer.on.before_snapshot:
@@ -571,10 +581,11 @@ class StepLifecycle:
     # ---- saving outside the schedule
 
     def request_checkpoint(self) -> None:
-        """Request a checkpoint of this boundary or one of the next.
+        """Ask for a checkpoint of the current boundary or a later one.
 
-        Outside a step no further boundary may follow.  So the newest update then gets a snapshot if
-        it lacks one, and this waits for that snapshot and asks for a checkpoint of it.
+        During a step, this only records the request.  Between steps or after the loop, no later
+        boundary may come.  So this method then also snapshots the newest update if necessary, waits
+        for that snapshot, and asks for the checkpoint to be written from it.
         """
         self.generation.request_checkpoint(self.run.step + (self.stage is not BETWEEN_STEPS))
         # Outside a step it is not certain that another boundary follows.
@@ -584,12 +595,11 @@ class StepLifecycle:
             self.snapshots.serve_save_request()
 
     def keep_update(self) -> None:
-        """Snapshot the newest update, if it has no snapshot because none was due.
+        """Snapshot the boundary after the newest update, if that update is not saved yet.
 
-        All ranks call it before code that may write to the state and then end the run, such as an
-        evaluation.  It does nothing with replica groups, or without snapshots in memory.
-
-        If a step is open, that step must have only just begun, or have been left before its update.
+        All ranks call it before code that may change the state and then end the run, such as an
+        evaluation.  It does nothing with replica groups, or if the ranks write checkpoints
+        themselves.  A step may be open only if it has just begun, or was left before its update.
         """
         if self.snapshots.lacks_snapshot and self.snapshots.boundaries.holds_update:
             self.snapshots.boundaries.drop_substitute()
@@ -602,16 +612,20 @@ class StepLifecycle:
                 self._status.stage = stage
 
     def stop_snapshots(self) -> None:
-        """Save no further boundary, because the ranks no longer take the same steps."""
+        """Save no further boundary in this generation.
+
+        It is called when the ranks take different numbers of steps, as under DDP's ``join()``.
+        """
         self._status.in_lockstep = False
         self.snapshots.drop_boundary()
 
     # ---- loops that the script leaves
 
     def loop_left(self) -> None:
-        """Forget the callbacks of a loop that is over, and record that the script runs on.
+        """Record that the training loop is over, and remove the callbacks that it had set.
 
-        The script's code may change the state, so the newest boundary can no longer be described.
+        The code after the loop may change the RNG or other state.  So from now on the newest
+        boundary can be saved only if its state has been copied already.
         """
         self.loop.forget_callbacks()
         self.snapshots.boundaries.script_ran()
@@ -620,7 +634,8 @@ class StepLifecycle:
         """Abandon any open step, save the newest update, and wait until its snapshot is complete.
 
         This is for a script that has left its loop, and may never call ``close``.  A state that an
-        observer finds bad is not saved.  Without snapshots in memory, saving is a collective.
+        observer finds bad is not saved.  If the ranks write checkpoints themselves, saving is a
+        collective, so all of them have to call this.
         """
         self.abandon_step()
         boundaries = self.snapshots.boundaries
@@ -630,11 +645,11 @@ class StepLifecycle:
             self.generation.backend.drain()
 
     def take_up(self, aside: Boundaries[Boundary]) -> None:
-        """Make the boundary in ``aside`` the one to save, now that the loop is known to be over.
+        """Make the next save use the state from the moment when the script left its loop.
 
-        ``aside`` is what ``SnapshotTaker.set_aside`` returned when the script left the loop.  A
-        step that is still open is counted if it had made its update by then, and is otherwise
-        abandoned.  This method saves nothing itself.
+        ``aside`` holds that state, as ``SnapshotTaker.set_aside`` returned it at that moment.  Call
+        this once it is certain that the loop is over.  A step that is still open is counted if it
+        had made its update by then, and is otherwise abandoned.  This method saves nothing itself.
         """
         if aside.updated_after(self.run.step):
             # The live state has moved on since, so it must not be saved as that step's.
@@ -663,11 +678,11 @@ class StepLifecycle:
         return paused or self.generation.backend.stop_asked
 
     def may_continue(self) -> bool:
-        """Between steps, carry out a pending rollback or stop, and return whether a step follows.
+        """Return whether another step may begin, after carrying out any pending rollback or stop.
 
-        If the agent has requested a pause, this waits until the ranks have agreed on a boundary.
-        If they stop at this one, the rank saves and stops.  The result is also False if all steps
-        are done, or if the stage is not BETWEEN_STEPS.
+        If the agent has requested a pause, this waits until the ranks have agreed where to stop.
+        If they stop at the current boundary, the rank saves it, and the result is False.  The
+        result is also False if all steps are done, or if the stage is not BETWEEN_STEPS.
         """
         if self._status.stage is BETWEEN_STEPS and self.rollback.pending:
             self.snapshots.look_for_changes()
@@ -694,15 +709,15 @@ class StepLifecycle:
         return True
 
     def finish(self, *, complete: bool = True, paused: bool = False) -> None:
-        """End the loop after its last step: check the state, save it, and leave the fleet.
+        """End the loop after its last step: save the state, and leave the fleet.
 
-        The stage becomes FINISHED, unless the rank has to roll back.  Nothing happens if the stage
-        is not BETWEEN_STEPS.
+        The stage goes from BETWEEN_STEPS to FINISHED, and in any other stage nothing happens.  If
+        an observer finds the state bad, the rank rolls back or raises instead.
 
         Args:
             complete: the run has reached its end, so all replica groups finish together.  It is
                 False if the script closes the Session earlier.
-            paused: the run is not marked as ended, because the next launch is to continue it.
+            paused: don't record the run as ended, because the next launch is to continue it.
         """
         if self.stage is not BETWEEN_STEPS:
             return
@@ -729,10 +744,10 @@ class StepLifecycle:
             STOPS.forward()
 
     def leave(self) -> None:
-        """Wind up after the loop: complete the snapshot in progress and leave the fleet.
+        """Clean up after the loop: leave the fleet, and complete the snapshot in progress.
 
-        An open step is abandoned, and the step records are flushed.  The watchdog then sees the
-        rank as finished, unless it has stopped.
+        An open step is abandoned, and the step records are flushed.  The phase that the watchdog
+        sees becomes FINISHED, unless it is STOPPED already.
         """
         if not self._status.generation_open:
             return
@@ -774,10 +789,10 @@ class StepLifecycle:
         self._end_early(Phase.FINISHED)
 
     def _end_early(self, phase: Phase) -> None:
-        """Set the stage to STOPPED, leave the fleet, and complete the snapshot in progress.
+        """End the loop before its last step: leave the fleet, complete the snapshot in progress.
 
-        The watchdog is shown ``phase``.  Last comes the loop's ``on_stop`` callback, which may
-        raise.
+        The stage becomes STOPPED, and ``phase`` is reported to the watchdog.  Finally this calls
+        the loop's ``on_stop`` callback, which may raise.
         """
         self._status.stage = STOPPED
         self.strategy.close()

@@ -1,4 +1,4 @@
-"""Saves a run where its script leaves the loop, and lets a restart leave it there too.
+"""Saves the training state when the script leaves its loop early, for example with ``break``.
 
 Python closes a loop's generator in the same way for a ``break``, an exit and an error.  If the
 loop's own code shows that it was left on purpose, the state is saved at once.  Otherwise the state
@@ -49,11 +49,13 @@ class _Aside:
     Attributes:
         reason: why the loop was left.
         place: the script's instruction that left the loop; None if it is not known.
-        position: the numbers of steps and of optimizer steps.  The state is stale once they change.
+        position: how many steps and optimizer steps were done.  This object is ignored once
+            either count has changed.
         boundaries: a copy of the boundary state machine, which holds what would be saved.
         weights: a sample of the parameters' values.  It reveals later writes through ``.data``,
             which torch's version counters miss.
-        missing_steps: a warning to show if this state is saved, or "".
+        missing_steps: the warning to show on saving, if the loop was left before a scheduler or
+            another optimizer had stepped; otherwise "".
     """
 
     reason: Reason
@@ -88,13 +90,17 @@ class LoopEnd:
         self._counts: deque[list[Any]] = deque(maxlen=_UPDATES_COMPARED + 1)
 
     def loop_began(self, exits: LoopExits) -> None:
-        """Remember ``exits``, the statements that can leave the loop over steps that now begins."""
+        """Remember the exit statements, such as ``break``, of the loop over steps that now begins.
+
+        When the script leaves the loop, ``exits`` is used to find the condition for the mark.
+        """
         self._exits = exits
 
     def step_began(self) -> None:
-        """Record how often optimizers and schedulers have stepped, as a step begins.
+        """As a step begins, record how often the optimizers and schedulers have stepped so far.
 
-        Any state that was set aside is forgotten, because training goes on.
+        The counts later show whether the script has left a step before its scheduler stepped.  Any
+        state that was set aside is forgotten, because training goes on.
         """
         counts = self._count_steps()
         if not self._counts or self._counts[-1][0] != counts[0]:
@@ -104,10 +110,12 @@ class LoopEnd:
     # ---- leaving
 
     def steps_left(self, head: Place | None, *, shared: bool = False) -> None:
-        """Save the state or set it aside, as the script leaves a step loop outside ``epochs()``.
+        """Save the state, because the script has left a loop over steps that is not in an epoch.
 
-        The state is set aside if an exception has ended the loop, or if a wrapper such as
-        ``islice`` has ended it and ``shared`` is true.
+        The state is only set aside in two cases:
+
+        - An exception has ended the loop.
+        - A wrapper such as ``islice`` has ended the loop, and ``shared`` is true.
 
         Args:
             head: the loop's ``for`` statement.
@@ -122,16 +130,21 @@ class LoopEnd:
             self._save(reason)
 
     def epoch_left(self, head: Place | None, outer: LoopExits, *, last_epoch: bool) -> bool:
-        """Handle the script's leaving the loop over steps inside an epoch of ``epochs()``.
+        """End the open step or set the state aside, as the script leaves an epoch's step loop.
 
-        Returns whether the caller may save the state as the end of the epoch.  That is so if a
-        resumed run, which finds no step left in the epoch, will go on as this run does.  An open
-        step that has made its update is then ended here, with a mark.  Otherwise the state is set
-        aside, provided that the run can still save.
+        Returns whether the caller may save the state as the end of the epoch:
+
+        - A ``break`` or ``return`` before the update gives True.  The open step won't count.
+        - ``if ...: break`` after the update gives True, and the step is ended with a mark.  That
+          requires that a resumed run will do the same after the loop, although it has lost any flag
+          that was set with the ``break``.
+        - Any other way out sets the state aside, and gives False.
+
+        If the run can no longer save, nothing happens and the result is False.
 
         Args:
             head: the ``for`` statement of the loop over steps.
-            outer: the exits of the loop over epochs.
+            outer: the exit statements of the loop over epochs.
             last_epoch: no epoch follows this one.
         """
         if not self._can_save():
@@ -164,21 +177,25 @@ class LoopEnd:
         return True
 
     def epoch_ended(self) -> None:
-        """Forget the state that was set aside, because the loop over epochs goes on.
+        """Forget any state that was set aside, because the script has reached the end of an epoch.
 
-        The place where the loop over steps was left is remembered as one that ends only an epoch.
+        The statement that left the loop over steps has thus ended only the epoch, not the training.
+        It is remembered for :meth:`epochs_left`, in case the script takes it again.
         """
         if self._aside is not None:
             self._epoch_exits.add(self._aside.place)
         self._aside = None
 
     def epochs_left(self, head: Place | None, next_epoch: Callable[[], None]) -> None:
-        """Save the state as the script leaves the loop over epochs; after an error, set it aside.
+        """Save the state, because the script has left the loop over epochs.
+
+        If an exception has ended that loop, the state is only set aside.
 
         Args:
             head: the ``for`` statement of the loop over epochs.
             next_epoch: moves the data position to the next epoch.  It is called before the open
-                step's snapshot, if the exit from the loop over steps had only ended the epoch.
+                step is saved, if the script had left its steps in a way that ends just an epoch:
+                through a wrapper such as ``islice``, or at a statement that did so earlier.
         """
         if not self._can_save():
             return
@@ -195,11 +212,13 @@ class LoopEnd:
             self._save(reason)
 
     def script_done(self, error: BaseException | None, *, in_loop: bool) -> bool:
-        """Save what is still unsaved of a loop, when the script closes the Session or ends.
+        """Make the loop's last save, if one is needed, when the script closes the Session or ends.
 
-        State that was set aside is saved, unless the loop was left by an exception other than the
-        exit in ``error``.  With nothing set aside, the present state is saved if ``in_loop`` is
-        true.  Returns whether a save was attempted.
+        Returns whether a save was attempted.
+
+        - If state was set aside, that state is saved.  But if an exception ended the loop, it is
+          saved only if that exception was ``error``.
+        - If no state was set aside, the present state is saved if ``in_loop`` is true.
 
         Args:
             error: the SystemExit with code 0 that ends the script, or None.
@@ -218,9 +237,13 @@ class LoopEnd:
     def _save(self, reason: Reason, before_snapshot: Callable[[], None] | None = None) -> None:
         """Save the state that was set aside, or else the present state.
 
-        An open step is counted if it has made its update, and is otherwise abandoned.  ``reason``
-        says why the loop was left, for the mark.  ``before_snapshot`` is passed on to ``end_step``
-        if the present state is saved.
+        An open step is counted if it has made its update, and is otherwise abandoned.  State that
+        was set aside is not saved if the weights have changed since.  Errors are reported, not
+        raised.  The arguments apply only if the present state is saved, with its open step.
+
+        Args:
+            reason: why the loop was left, which decides the mark.
+            before_snapshot: called after that step is counted, and before its snapshot.
         """
         lifecycle = self._lifecycle
         with self._saving():
@@ -237,10 +260,11 @@ class LoopEnd:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Wrap a block that saves: catch its errors, and clear the mark and the state set aside.
+        """Run a block that saves, and show any error to the user instead of raising it.
 
-        An error is shown to the user and is not raised.  Under a launcher it is also reported as a
-        failure of the rank, unless the script has destroyed its process group.
+        Under the launcher, an error is also reported as a failure of the rank, unless the script
+        has destroyed its process group.  After the block, with or without an error, the mark and
+        any state that was set aside are forgotten.
         """
         try:
             yield
@@ -309,11 +333,14 @@ class LoopEnd:
         return self._run.training.world_size == 1 or dist.is_initialized()
 
     def _all_ranks_are_at(self, step: int) -> bool:
-        """Whether this rank may save ``step``, which may depend on the other ranks.
+        """Whether all ranks have left the loop at ``step``, where saving needs them all.
 
-        With snapshots in memory it always may.  Ranks that write checkpoints themselves do so
-        together, so this waits for all of them to leave the loop at this step; under DDP's
-        ``join()`` they have agreed already.  If they don't, it warns and forgets the boundary.
+        That is needed only if the ranks write checkpoints themselves, which is a collective.  This
+        method then waits for the other ranks.  If they don't arrive at ``step``, it warns, gives up
+        saving that step, and returns False.
+
+        It returns True at once with snapshots in memory, and under DDP's ``join()``, where the
+        ranks have agreed already.
         """
         lifecycle = self._lifecycle
         backend = lifecycle.generation.backend
@@ -337,10 +364,11 @@ class LoopEnd:
         return counts
 
     def _missing_steps(self) -> str:
-        """Return a warning if the loop was left between an update and another ``step()`` call.
+        """Return a warning if the script left a step halfway through its ``step()`` calls, or "".
 
-        That is the case if the optimizers or a scheduler have stepped less often in the open step
-        than with the previous updates.  Otherwise the result is "".
+        An example is a ``break`` between ``optimizer.step()`` and ``scheduler.step()``.  It shows
+        in that a scheduler or the optimizers have stepped less often in the open step than in the
+        previous steps with an update.  The result is always "" before the open step's update.
         """
         if not (self._lifecycle.updated and self._counts):
             return ""
@@ -357,10 +385,13 @@ class LoopEnd:
         return ""
 
     def _mark(self, reason: Reason) -> dict[str, Any] | None:
-        """Return the mark to save with the open step, for a loop that was left for ``reason``.
+        """Return the mark to save with the open step, as a dict; None if it is to have no mark.
 
-        Returns None, for no mark, if the reason is ITERATOR or UNCLEAR, either of which may hide an
-        error.  It also returns None if a stop request has made the script leave.
+        ``reason`` is why the script has left the loop.  There is no mark if:
+
+        - the reason is ITERATOR (a wrapper such as ``islice`` ended the loop) or UNCLEAR, because
+          an error may have been the real cause;
+        - the script leaves because of a stop request, so a resumed run must train on.
         """
         if reason in (Reason.ITERATOR, Reason.UNCLEAR):
             return None
@@ -371,9 +402,9 @@ class LoopEnd:
 
 
 def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the name and the scheduler for each of ``objects`` that is or wraps a scheduler.
+    """Yield ``(name, scheduler)`` for each value of ``objects`` that is or wraps a scheduler.
 
-    Any object with a ``last_epoch`` attribute of its own counts as a scheduler.
+    Any object with the instance attribute ``last_epoch`` counts as a learning-rate scheduler.
     """
     for name, registered in objects.items():
         fields = getattr(registered, "__dict__", {})
@@ -387,8 +418,8 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 def passes_through(error: BaseException | None, place: Place | None) -> bool:
     """Whether ``error`` or one of its causes is a SystemExit whose traceback includes ``place``.
 
-    ``place`` is an instruction or a function of the script.  The result is False if either argument
-    is None.
+    This tells whether ``sys.exit()`` was what left the loop.  ``place`` is an instruction or a
+    function of the script.  The result is False if either argument is None.
     """
     if error is None or place is None:
         return False

@@ -18,14 +18,15 @@ from ftrain.runtime.step.lifecycle import StepLifecycle
 
 
 class Mark(NamedTuple):
-    """How the script has left a loop over steps.  Snapshots store these fields by name.
+    """Says how the script has left a loop over steps.  Snapshots store these fields by name.
 
     Attributes:
-        condition: the text of the ``if`` around the exit; "" if it can't be evaluated.
-        indices: the integer variables of the ``for`` statement, such as the step.
-        exits: the exit was ``sys.exit(0)``.
-        in_epoch: a resumed run enters the epoch again, to run the code after its steps.
-        ends_training: no further epoch follows the exit.
+        condition: the condition of the ``if`` around the exit, as text.  It is "" if no such
+            ``if`` was found, or if ftrain can't evaluate the condition, as when it has a call.
+        indices: the values of the ``for`` statement's integer variables, such as ``step``.
+        exits: the script has left by ``sys.exit(0)``.
+        in_epoch: a resumed run has to enter the epoch again, to run the code after its step loop.
+        ends_training: the exit ends the whole training, and not just an epoch.
         last_epoch: the exit was in the last epoch.
     """
 
@@ -58,17 +59,24 @@ class LoopMarks:
         return {"step": self._run.step + 1, "launch": launch, "mark": mark._asdict()}
 
     def follow(self, exits: LoopExits | None) -> Mark | None:
-        """Act on the restored snapshot's mark as the outermost loop begins, and return the mark.
+        """Return the restored snapshot's mark if the script is to leave its loop again, or None.
 
-        Returns None if there is no mark or it no longer applies; the loop then runs as usual.  A
-        mark that applies means that the caller must run no loop, or, if the mark is ``in_epoch``,
-        no further step of that epoch.  The user is told if the mark ends the training.
+        Call it as the outermost loop begins.  If it returns a mark, the caller must skip the loop.
+        If the mark has ``in_epoch`` set, the caller skips only the remaining steps of that epoch.
+        The user is told if the mark ends the training.
+
+        The result is None, and the loop runs as usual, if:
+
+        - the restored step has no mark, or the run has finished anyway;
+        - the mark ends the training or the last epoch, but the user has launched the job again, and
+          the mark's condition is now false.  A mark that ends the training is also ignored in such
+          a launch if its condition can't be evaluated.
 
         Args:
-            exits: the loop's exits, with which a later launch evaluates the mark's condition again.
+            exits: the loop's exit statements, needed to evaluate the condition; None if unknown.
 
         Raises:
-            SystemExit: the mark applies, and the script had left by ``sys.exit(0)``.
+            SystemExit: instead of returning a mark, if the script had left by ``sys.exit(0)``.
         """
         lifecycle = self._lifecycle
         run = self._run

@@ -1,8 +1,11 @@
 """Decides which step boundaries are described and saved, and starts their snapshots.
 
-To *describe* a boundary is to list its tensors and copy the rest of its state.  The backend knows
-when a snapshot is due, and the state machine in ``protocol/boundaries.py`` knows which boundary can
-still be saved.  This module uses both, in three situations:
+To *describe* a boundary is to list its tensors and copy the rest of its state, such as the RNG.
+Only a described boundary can be saved, and it has to be described before the script runs on.
+
+The *backend* takes snapshots in memory, or else writes checkpoints, and knows when a save is due.
+The state machine in ``protocol/boundaries.py`` knows which boundary can still be saved.  This
+module uses both, in three situations:
 
 - At each boundary, ``at_boundary`` takes a snapshot that is due.  Otherwise it describes the
   boundary in advance if the loop may need it later, or else defers the description.
@@ -100,25 +103,31 @@ class SnapshotTaker:
 
     @property
     def _in_memory(self) -> bool:
-        """Whether snapshots go to a snapshot manager, so that a rank can skip one on its own."""
+        """Whether the backend takes snapshots in memory, instead of writing checkpoints.
+
+        Saving is then no collective, so one rank may skip a snapshot without the others.
+        """
         return isinstance(self.backend, SnapshotBackend)
 
     # ---- at each boundary
 
     def start_new_run(self) -> None:
-        """Offer a new run's initial state to the backend for a snapshot.
+        """Offer a new run's initial state to the backend, which snapshots it if a snapshot is due.
 
-        The backend is also told which tensors to expect once the first update has created the
-        optimizer state.
+        The backend is also told which tensors will exist once the first update has created the
+        optimizer state, so that it can reserve memory for them.
         """
         if self.enabled:
             self._capture()
             self.backend.expect(self._run.training.expected())
 
     def start_restored_run(self) -> None:
-        """Snapshot the state that was just restored, in the two cases where it may lack one.
+        """Snapshot the state that was just restored, if it may be saved nowhere else.
 
-        These are a generation that has rebuilt a lost pipeline stage, and a run with no step left.
+        That is so in two cases, and otherwise nothing happens:
+
+        - This generation has rebuilt a lost pipeline stage.
+        - The run has no step left, and its state may have come from another replica group.
         """
         if self._generation.rebuilds:
             # A rebuilt pipeline stage counts as lost until it has a snapshot.
@@ -134,9 +143,11 @@ class SnapshotTaker:
         Returns how many collectives the rank has enqueued so far, or -1 if that is not known.
 
         Args:
-            accumulated: the step has only accumulated gradients.
-            updated: the step has updated the weights.
-            skipped: the step's batch was skipped, and no gradient accumulation is under way.
+            accumulated: the step has only accumulated gradients.  Its boundary is described only
+                if the boundary after the newest update needs a substitute.
+            updated: the step has updated the weights.  Only then may a snapshot start.
+            skipped: the step's batch was skipped, and no gradient accumulation is under way.  The
+                boundary is described, but gets no snapshot yet.
         """
         boundaries = self.boundaries
         in_lockstep = self._status.in_lockstep
@@ -157,11 +168,14 @@ class SnapshotTaker:
         return collectives
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
-        """Snapshot the current boundary if a snapshot is due, the run is finished, or ``force``.
+        """Snapshot the current boundary if a snapshot is due, or else prepare to save it later.
 
-        Otherwise the boundary is described in advance if it may have to be saved later, or else its
-        description is deferred.  Nothing happens if saving is disabled, if this rank has asked for
-        a rollback, or if a previous trainer has saved this step.
+        ``force`` makes a snapshot due, and so does the end of the run.  Without a snapshot, the
+        boundary is described now if it may be needed after the script has run on.  Otherwise its
+        description is deferred.
+
+        Nothing happens if saving is disabled, if this rank has asked for a rollback, or if an
+        earlier trainer of the same script has saved this step.
         """
         run = self._run
         # A rank that has asked to roll back has a bad state, and an inherited step has a snapshot.
@@ -193,10 +207,11 @@ class SnapshotTaker:
             self.boundaries.captured()
 
     def _describes_in_advance(self) -> bool:
-        """Whether to describe this boundary now, as it may be saved after the script has run on.
+        """Whether the current boundary has to be described now, even if no snapshot is due.
 
-        Any other boundary is described only when a snapshot is due, or once the ranks have agreed
-        to stop at it.  The answer is the same on all ranks, since saving may be a collective.
+        It has to if the loop may go on and then end before the next update, as during gradient
+        accumulation.  This boundary is then the one to save, and it is too late to describe it.
+        The answer is the same on all ranks, since saving may be a collective.
         """
         run = self._run
         if self.boundaries.expects_accumulation(run.step):
@@ -211,9 +226,10 @@ class SnapshotTaker:
     # ---- describing a boundary
 
     def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
-        """Return the current boundary's tensors and non-tensor state; None without a description.
+        """Return the current boundary's list of tensors and the copy of its other state.
 
-        If the full description was deferred and the script has not run on since, it is made now.
+        If the boundary has no full description yet, and the script has not run on, one is made now.
+        Returns None if there is still no full description, or if the boundary was dropped.
         """
         deferred = self.boundaries.describable
         if deferred is not None and not self._rollback.requested:
@@ -221,10 +237,10 @@ class SnapshotTaker:
         return self._run.described
 
     def look_for_changes(self) -> None:
-        """Have the rollback check whether the script has changed anything that no restore undoes.
+        """Rule out in-place rollbacks to earlier steps if the script has changed its set-up.
 
-        An example is an unfrozen parameter.  After such a change, the rank can't roll back in place
-        to an earlier step.  It is called where the rank may save, or wait for a rollback.
+        A restore does not undo some changes, such as unfreezing a parameter, so the earlier steps
+        would not repeat exactly.  Call it before the rank may save, or wait for a rollback.
         """
         if self._status.steps_done and not self._status.discarding:
             self._rollback.obstacles.step_ended()
@@ -245,10 +261,14 @@ class SnapshotTaker:
         return boundary
 
     def _try_describing(self, collectives: int, *, substitute: bool = False) -> Boundary | None:
-        """Describe the current boundary in full, or warn and return None if a tensor was freed.
+        """Describe the current boundary in full, store the description, and return it.
 
-        That TensorGoneError is raised instead before the generation's first step, and where others
-        depend on this rank's description: in a collective save, and with replica groups.
+        With ``substitute``, it is stored as the substitute for an earlier boundary.  If one of the
+        state's tensors was freed, this warns and returns None.  It raises TensorGoneError instead:
+
+        - before the generation's first step is done;
+        - if the ranks write checkpoints together, or there are replica groups, because others then
+          depend on this rank's description.
         """
         try:
             return self._describe(collectives, substitute=substitute)
@@ -261,10 +281,12 @@ class SnapshotTaker:
     def _can_describe_quickly(self) -> bool:
         """Whether a quick description is enough for the current boundary.
 
-        It is if the list of tensors seems unchanged, snapshots are in memory, and there are no
-        replica groups.  A quick description may prove outdated when it is saved, and in a
-        collective save one rank can't refuse on its own.  Replica groups need full descriptions,
-        which they send to each other.
+        All of these must hold:
+
+        - The list of tensors seems unchanged.
+        - Snapshots are in memory.  A quick description may prove outdated, and the rank must then
+          skip the save, which it can't do in a collective.
+        - There are no replica groups, which send each other full descriptions.
         """
         may_refuse = isinstance(self.backend, SnapshotBackend) and not self._strategy.connected
         return may_refuse and self._run.training.layout_seems_current()
@@ -293,7 +315,7 @@ class SnapshotTaker:
         self._run.described = None
 
     def wait_for_capture(self) -> None:
-        """Wait until the snapshot in progress has read the tensors, before an optimizer writes."""
+        """Wait until the snapshot in progress has read the tensors, so an optimizer may write."""
         for call in self._announcer.observers.snapshot_wait_began:
             call()
         try:
@@ -315,7 +337,11 @@ class SnapshotTaker:
 
     @property
     def has_unsaved_update(self) -> bool:
-        """Whether saving is possible, and the newest update is in no snapshot or checkpoint."""
+        """Whether the newest update is in no snapshot or checkpoint yet.
+
+        It is always False if saving is disabled, the generation is closed, or the ranks no longer
+        take the same steps.
+        """
         if not (self._status.generation_open and self._status.in_lockstep and self.enabled):
             return False
         return self.boundaries.updated_after(self._generation.page[Word.KEPT_STEP])
@@ -338,9 +364,10 @@ class SnapshotTaker:
             self._generation.checkpoint_snapshot()
 
     def keep_last(self) -> None:
-        """Snapshot the newest boundary if it has no snapshot yet, because no step follows.
+        """Snapshot the newest boundary if it has no snapshot yet, because no step may follow.
 
-        An observer may postpone the snapshot, but the boundary is described at once.
+        Unlike :meth:`keep_pending`, this lets an observer postpone the snapshot, as is needed while
+        other ranks still train under DDP's ``join()``.  The boundary is described at once anyway.
         """
         self.described()
         postponers = self._announcer.on.defers_last_snapshot
@@ -356,11 +383,15 @@ class SnapshotTaker:
             self.backend.finish()
 
     def keep_pending(self) -> None:
-        """Snapshot the newest boundary now, unless it has a snapshot or can no longer get one.
+        """Snapshot the newest boundary now if it has no snapshot yet, and then forget it.
 
-        The boundary is forgotten afterwards, and the user is warned if it was not described in time
-        or its tensors have changed.  If the agent has reported that snapshots may not reach a
-        checkpoint, the rank also writes its checkpoint file itself.
+        - If the boundary was not described in time, the user is warned, and only its substitute is
+          saved, if it has one.
+        - If its tensors have changed since, the user is warned, and nothing is saved.
+        - If this rank has asked for a rollback, nothing is saved.
+
+        If the agent has reported that snapshots may never be written to a checkpoint, the rank also
+        writes its own checkpoint file, even for a boundary that has a snapshot already.
         """
         self.described()
         pending, captured, missed = self.boundaries.take()
@@ -385,7 +416,10 @@ class SnapshotTaker:
             self._generation.snapshot(pending, last=True)
 
     def _warn_of_missed(self, step: int, substitute: Boundary | None) -> None:
-        """Tell the user that boundary ``step`` was not described in time, and what is saved."""
+        """Warn that boundary ``step`` gets no snapshot, because it was not described in time.
+
+        ``substitute`` is the later boundary that is saved instead, or None if there is none.
+        """
         instead = "the run continues from an earlier one"
         if substitute is not None:
             instead = f"step {own_step(substitute.step)} takes its place, without any gradients"
@@ -434,11 +468,13 @@ class SnapshotTaker:
     # ---- when it is not known yet whether the loop has ended
 
     def set_aside(self, *, after_update: bool) -> Boundaries[Boundary]:
-        """Return a copy of :attr:`boundaries` that holds what to save if the loop ends here.
+        """Return what to save if the loop turns out to have ended here, for :meth:`take_up`.
 
-        ``after_update`` says that the current step has made its update but has not ended.  The copy
-        then holds a description of the live state, as the end of that step.  The original is not
-        changed and no collective runs, because an exception may be propagating.
+        The result is a copy of the state machine :attr:`boundaries`, which itself is not changed.
+        No collective runs, because an exception may be propagating.
+
+        ``after_update`` says that the current step has made its update but has not ended.  The live
+        state is then described in the copy, as if that step had ended.
         """
         run = self._run
         aside = self.boundaries.set_aside()

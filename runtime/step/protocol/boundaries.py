@@ -6,10 +6,11 @@ changes as soon as the script runs on.  So a boundary can be saved only if it is
 that, which means that its tensors are listed and the rest is copied.  Describing takes time and
 most boundaries are never saved, so it is deferred where possible.
 
-An *update* is an optimizer step that changes the weights.  A *quick* description reuses the
-previous list of tensors, and a *full* one lists them anew.  A boundary is *missed* if the script
-runs on before it is described.  A later boundary with the same weights can then be described as its
-*substitute*.
+Boundary N follows N completed steps, and an *update* is an optimizer step that changes the weights.
+The machine *tracks* one boundary at a time, normally the one after the newest update.  A *quick*
+description reuses the previous list of tensors, and a *full* one lists them anew.  A boundary is
+*missed* if the script runs on before it is described.  A later boundary with the same weights can
+then be described as its *substitute*.
 
 :class:`BoundaryState` explains the states.  Each event is a method of :class:`Boundaries`, and it
 leaves the state as it is unless this table has a row for it:
@@ -51,7 +52,7 @@ _ACCUMULATION_STEPS = 100
 
 
 class BoundaryState(Enum):
-    """The state of the newest boundary that is worth saving."""
+    """Says whether the tracked boundary has a description or a snapshot, or can still get one."""
 
     # There is no such boundary, for example because an update has changed the weights.
     EMPTY = auto()
@@ -96,9 +97,10 @@ class Taken(NamedTuple, Generic[_Description]):
     """The result of :meth:`Boundaries.take`: what can be saved when no further step follows.
 
     Args:
-        description: the description of the boundary to save, or None if there is none.
-        captured: whether that boundary has a snapshot already.
-        missed: a boundary that should have been saved but has no description, or None.
+        description: the description to save, or None if there is none.
+        captured: whether the described boundary has a snapshot already.
+        missed: the tracked boundary if it was never described, and otherwise None.  If both this
+            and ``description`` are set, the description is that of a substitute.
     """
 
     description: _Description | None
@@ -107,10 +109,7 @@ class Taken(NamedTuple, Generic[_Description]):
 
 
 class Boundaries(Generic[_Description]):
-    """Tracks the newest boundary of a generation that is worth saving, and holds its description.
-
-    Boundary N is the one after N completed steps.
-    """
+    """Tracks one boundary, the newest that is worth saving, and holds its description if any."""
 
     def __init__(self) -> None:
         self.state = _EMPTY
@@ -133,10 +132,12 @@ class Boundaries(Generic[_Description]):
     def reached(self, step: int, *, accumulated: bool, updated: bool, skipped: bool) -> None:
         """Record what kind of step has led to boundary ``step``.  :attr:`state` does not change.
 
+        :attr:`holds_update`, :meth:`updated_after` and :meth:`expects_accumulation` use this.
+
         Args:
             accumulated: the step has only accumulated gradients.
             updated: the step has updated the weights.
-            skipped: the step's batch was skipped, in place of an update.
+            skipped: the step made no update, because its batch was skipped.
         """
         if accumulated:
             self._accumulates_until = step + _ACCUMULATION_STEPS
@@ -146,9 +147,10 @@ class Boundaries(Generic[_Description]):
             self._skipped_step = step
 
     def defer(self, step: int, collectives: int) -> None:
-        """Make ``step`` the tracked boundary, put off its description, and drop any earlier one.
+        """Start tracking boundary ``step`` without describing it yet, and forget the previous one.
 
-        ``collectives`` is the number of collectives that the rank has enqueued so far.
+        ``collectives`` is the number of collectives that the rank has enqueued so far.  It is kept
+        for a later description.
         """
         self.state = _DEFERRED
         self._deferred = Deferred(step, collectives)
@@ -176,10 +178,11 @@ class Boundaries(Generic[_Description]):
             self.state = _QUICK_ONLY
 
     def end_deferral(self) -> None:
-        """Forget a deferred, missed or quickly described boundary, before a full description.
+        """Stop tracking a boundary that has no full description, before a new one is made.
 
-        A substitute stays, and becomes the tracked boundary.  This is separate from
-        :meth:`describe` so that a description that fails is not tried again.
+        The next :meth:`describe` then counts as an ordinary description, not as a substitute.  If a
+        substitute is held, it becomes the tracked boundary.  This is a separate call so that a
+        deferred description is not tried again if making it fails.
         """
         if self.state is _SUBSTITUTED:
             self.state = _DESCRIBED
@@ -188,10 +191,10 @@ class Boundaries(Generic[_Description]):
             self._description = None
 
     def describe(self, step: int, description: _Description) -> None:
-        """Hold the description of boundary ``step``, in place of any earlier description.
+        """Store ``description``, the full description of boundary ``step``, replacing any other.
 
-        If a deferred or missed boundary is still tracked, the new one becomes its substitute.  Call
-        :meth:`end_deferral` first to prevent that.
+        Normally ``step`` becomes the tracked boundary.  But if the tracked boundary is deferred or
+        missed, ``step`` becomes its substitute.  Call :meth:`end_deferral` first to prevent that.
         """
         if self.state in (_EMPTY, _CAPTURED):
             self.state = _DESCRIBED
@@ -216,7 +219,7 @@ class Boundaries(Generic[_Description]):
             self._description = None
 
     def drop(self) -> None:
-        """Forget the boundary, because its tensors are about to change."""
+        """Forget the tracked boundary and its description, because its tensors will change."""
         self.state = _EMPTY
         self._description = None
 
@@ -236,7 +239,8 @@ class Boundaries(Generic[_Description]):
     def set_aside(self) -> Boundaries[_Description]:
         """Return a copy of this state machine, from which the boundary can be saved later.
 
-        The copy has received :meth:`script_ran`, because the script will have run on by then.
+        The script will have run on by then.  So in the copy, a deferred boundary is already missed,
+        and a quick description can no longer be replaced by a full one.
         """
         aside = copy.copy(self)
         aside.script_ran()
@@ -249,7 +253,10 @@ class Boundaries(Generic[_Description]):
 
     @property
     def describable(self) -> Deferred | None:
-        """The boundary that lacks a full description and can still get one; otherwise None."""
+        """The tracked boundary, if it lacks a full description and can still get one; else None.
+
+        It can get one until the script runs on.
+        """
         return self._deferred if self.state in (_DEFERRED, _QUICK) else None
 
     @property
@@ -259,9 +266,10 @@ class Boundaries(Generic[_Description]):
 
     @property
     def holds_update(self) -> bool:
-        """Whether the tracked boundary follows a real update, and not a skipped one.
+        """Whether a boundary is tracked, and the step before it made an update.
 
-        It is False if no boundary is tracked, and can be True for one that has no description.
+        It is False for the boundary after a step whose batch was skipped.  It does not say whether
+        the boundary has a description.
         """
         if self.state in (_DESCRIBED, _CAPTURED):
             return self._described_step != self._skipped_step
@@ -272,5 +280,8 @@ class Boundaries(Generic[_Description]):
         return self._updated_step > step
 
     def expects_accumulation(self, step: int) -> bool:
-        """Whether a step without an update is likely to follow boundary ``step``."""
+        """Whether the step after boundary ``step`` may well only accumulate gradients.
+
+        That is assumed for ``_ACCUMULATION_STEPS`` steps after each step that only accumulated.
+        """
         return step <= self._accumulates_until
