@@ -1,7 +1,8 @@
-"""``Budget``: the limits on reading the script's objects.
+"""``Budget``: the limits on how much ftrain reads of the script's objects.
 
-Everything is counted and nothing is timed, so every process stops at the same place.  Stored
-digests depend on where that is, so changing a reader's budget changes its stored format.
+The limits are counts and never times, so every process stops reading at the same place.  A saved
+digest covers only what was read.  So if you change the budget of code that computes one, its
+digests no longer match those in existing checkpoints.
 """
 
 from __future__ import annotations
@@ -30,8 +31,9 @@ _VALUE_UNITS_MIN = TENSOR_UNITS + 2
 class Budget:
     """Limits how much of the script's objects a traversal may read.
 
-    A caller sets the limits that it needs.  The others are unlimited, except for ``elements``.  To
-    keep count, the caller takes a :meth:`copy`, and subtracts from its fields what it has used.
+    A caller sets only the limits that it needs.  The others are unlimited, except for ``elements``,
+    the size of a tensor's sample.  A budget does no counting itself: the caller takes a
+    :meth:`copy`, and subtracts what it has used from the copy's fields.
     """
 
     # Limits on the data: the items and attributes that are looked at in all, the bytes of strings
@@ -55,10 +57,10 @@ class Budget:
         return replace(self)
 
     def work_for_one_value(self, after: int = 0) -> int:
-        """Returns how many units of work reading the next value may take.
+        """Returns how much of the remaining ``work`` may be spent on reading one value.
 
-        That is half of what is left once ``after`` more units are spent, so that later values still
-        get some.  It is never less than a small minimum, which suffices for a number or a small
-        tensor.
+        That is half of it, so that later values still get some, but always enough for a number or a
+        small tensor.  One unit is about the cost of reading one small Python object.  With
+        ``after``, the answer is for the time when that many more units have been spent.
         """
         return max((self.work - after) // 2, _VALUE_UNITS_MIN)

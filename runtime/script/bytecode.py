@@ -42,7 +42,10 @@ def _running_operation(frame: FrameType) -> str:
 
 
 def is_leaving_except_clause(frame: FrameType) -> bool:
-    """Whether the frame's current line ends an ``except`` clause, as a ``break`` in one does."""
+    """Whether the frame's current line has the instruction that leaves an ``except`` clause.
+
+    An example is the line of a ``break`` inside such a clause.
+    """
     return any(operation.opname == "POP_EXCEPT" for operation in _on_current_line(frame))
 
 
@@ -68,7 +71,10 @@ def running_expression(frame: FrameType) -> tuple[int, slice]:
 
 
 def loop_targets(frame: FrameType) -> Iterator[str]:
-    """Yields the variables' names of the ``for`` loops that the frame is in, outermost first."""
+    """Yields the variable names of each ``for`` loop that the frame is in, outermost first.
+
+    Inside ``for i, batch in ...:``, these are "i" and "batch".
+    """
     operations = list(dis.get_instructions(frame.f_code))
     for index, loop in enumerate(operations):
         if loop.opname != "FOR_ITER" or not loop.offset < frame.f_lasti < loop.argval:

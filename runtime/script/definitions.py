@@ -1,6 +1,7 @@
 """Takes functions, code and classes apart into the values that decide what they do.
 
-The keys of ``ftrain.cached`` are digests of these values, so their order and nesting must stay.
+``ftrain.cached`` hashes these values into its cache keys.  Keep their order and nesting, or
+existing cache entries will no longer be found.
 """
 
 from __future__ import annotations

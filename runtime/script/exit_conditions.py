@@ -1,12 +1,12 @@
 """Finds the ``if`` statements around the exits of the script's loop, and whether they are true.
 
 An *exit* is a ``break``, a ``return``, or a statement that ends the program, such as
-``sys.exit()``.  The argument ``exits`` gives the training loop's syntax tree and the frame that
-runs it.
+``sys.exit()``.  Its *condition* is the tests of the ``if`` statements around it, joined with
+``and``.  The argument ``exits`` gives the training loop's syntax tree and the frame that runs it.
 
-A snapshot stores the condition of the exit that was taken.  That text is only compared with the
-conditions in the running script's source, and never evaluated itself.  Evaluating runs none of the
-script's code (``expressions.py``).
+A snapshot stores the condition of the exit that was taken, so that a later launch can tell whether
+it would stop there too.  The stored text is never evaluated: it only selects the same condition in
+the running script's source.  Evaluating runs none of the script's code (``expressions.py``).
 """
 
 from __future__ import annotations
@@ -45,7 +45,11 @@ class Exit(NamedTuple):
 
     @property
     def condition(self) -> str:
-        """The text of :attr:`test`, as a snapshot stores it; "" if there is none."""
+        """The exit's condition as source text, such as "step >= limit", for a snapshot to store.
+
+        It is "" if the condition can't be checked later: it would run code, as a call does, or an
+        earlier ``continue`` may skip it.
+        """
         return "" if self.test is None else ast.unparse(self.test)
 
 
@@ -62,9 +66,10 @@ def exit_taken(exits: LoopExits) -> Exit | None:
 
 
 def exit_ahead(exits: LoopExits) -> Exit | None:
-    """Returns the first exit below the loop's current line whose condition is already true.
+    """Returns the exit that the loop is about to take in the rest of this iteration.
 
-    The condition must read no variable that the rest of the body assigns, so that it stays true.
+    That is the first exit below the current line whose condition is already true, and reads no
+    variable that is assigned below the current line.  A condition with a call is not considered.
     Returns None if there is no such exit, or if the loop's source or frame is missing.
     """
     frame = exits.frame()
@@ -83,20 +88,21 @@ def exit_ahead(exits: LoopExits) -> Exit | None:
 def still_holds(
     exits: LoopExits, condition: str, last_indices: Mapping[str, int], kept: Collection[str] = ()
 ) -> bool | None:
-    """Whether the condition on which the saved run left its loop is true in this launch too.
+    """Whether the condition that made the saved run leave its loop is true in this launch too.
 
-    The condition is evaluated as of the saved run's last step, with the script's present values,
-    such as a raised ``max_steps``.  Call this after the restore and before the first step.  The
-    exit may be in an inner loop.
+    For example, ``step >= max_steps`` is no longer true if the user has raised ``max_steps``.  The
+    step and the loop's counters get the values of the saved run's last step, and other variables
+    have their present values.  Call this after the restore and before the first step.
 
     Args:
-        condition: the saved :attr:`Exit.condition`.
-        last_indices: the loop's integer variables at that exit, from :func:`indices`.
+        condition: the saved text of the condition.  Its exit may be in an inner loop.
+        last_indices: the values that the loop's integer variables had at that exit.
         kept: the names of the variables that the restore has set.
 
     Returns:
-        False also if the source no longer has this condition.  None if the answer is unknown, as
-        when the condition reads a value that only a step computes.
+        True or False if the condition could be evaluated, and False if the source no longer has it.
+        None if the answer is unknown: ``condition`` is "", the loop's source or frame is missing,
+        or the condition needs the script's code or a value that only a step computes.
     """
     outer = exits.source
     frame = exits.frame()
@@ -116,12 +122,18 @@ def still_holds(
 
 
 def targets(exits: LoopExits) -> set[str]:
-    """Returns the names that the loop's ``for`` statement assigns; none if it has no source."""
+    """Returns the names of the loop's variables, such as "i" and "x" in ``for i, x in ...``.
+
+    The set is empty if the loop's source is not available.
+    """
     return set() if exits.source is None else assigned_variables([exits.source.target])
 
 
 def indices(exits: LoopExits) -> dict[str, int]:
-    """Returns the ``for`` statement's variables that now hold an integer, such as the step."""
+    """Returns the current values, by name, of the ``for`` loop's variables that are integers.
+
+    An example is ``{"step": 100}``.  The dict is empty if the loop's source or frame is missing.
+    """
     frame = exits.frame()
     variables = {} if frame is None else visible_variables(frame)
     return {name: variables[name] for name in targets(exits) if type(variables.get(name)) is int}
@@ -147,9 +159,11 @@ def _exits_of(loop: ast.For) -> Iterator[Exit]:
 def _guarded_exits(
     block: list[ast.stmt], tests: list[ast.expr]
 ) -> Iterator[tuple[ast.stmt, list[ast.stmt], list[ast.expr]]]:
-    """Yields ``(statement, its block, conditions)`` for each exit in ``block`` under an ``if``.
+    """Yields each exit in the statements ``block`` that is inside an ``if``.
 
-    ``tests`` are the conditions that lead to ``block`` itself.  Inner loops are not searched.
+    Each result has the exit's statement, the list of statements that it is in, and the tests that
+    must be true to reach it.  ``tests`` are those that must be true to reach ``block``.  Inner
+    loops and ``except`` clauses are not searched.
     """
     for statement in block:
         if isinstance(statement, ast.If):

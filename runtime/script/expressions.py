@@ -141,7 +141,10 @@ class Evaluator:
         return result
 
     def _deciding_operand(self, node: ast.BoolOp) -> Any:
-        """Returns the operand that an ``or`` or ``and`` gives, as in ``step >= (limit or 100)``."""
+        """Returns the value of an ``or`` or ``and`` expression, which is one of its operands.
+
+        For example, ``limit or 100`` gives ``limit`` if that is true, and otherwise 100.
+        """
         for operand in node.values[:-1]:
             value = self._value(operand)
             if _is_true(value) == isinstance(node.op, ast.Or):
@@ -156,10 +159,11 @@ def _is_true(value: object) -> bool:
 
 
 def _operand(value: Any) -> Any:
-    """Returns ``value`` as plain data for an operator; a config object becomes its contents.
+    """Returns ``value`` in a form to which an operator can be applied without the script's code.
 
-    An operator may reach everything inside the value, so this raises ``NeedsCodeError`` unless all
-    of it is plain data.
+    A configuration object is converted to its contents, and any other value is returned as it is.
+    Raises ``NeedsCodeError`` unless the result is plain data throughout, because an operator such
+    as ``==`` also calls the operators of the items inside it.
     """
     data = config_data(value) if is_config(value) else value
     if not is_plain_data(data):

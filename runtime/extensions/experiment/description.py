@@ -74,7 +74,10 @@ _ABSENT = object()
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Settings:
-    """Wraps an object so that a description includes its attributes, whatever its class is."""
+    """Makes :meth:`Description.add` describe the attributes of ``owner``, whatever its class is.
+
+    Without this wrapper, most objects of a library are described only by their class's name.
+    """
 
     owner: object
     without: Collection[str] = ()  # names of attributes
@@ -128,10 +131,11 @@ class Description:
         self._written: dict[type, set[str]] = {}
 
     def texts(self) -> dict[str, str]:
-        """Returns the description, with one text for each name.
+        """Returns the description: a dict with one text for each name that was added.
 
-        Several different texts for one name are merged into a digest. Arrays that were not hashed
-        whole are sampled now, which waits for a GPU if one of them is there.
+        If a name was given different texts, it gets one digest of them all, or ``UNKNOWN`` if that
+        is among them. Arrays that could not be hashed when they were added get the digest of a
+        sample now, which waits for the GPU if an array is on one.
         """
         arrays, self._arrays = self._arrays, []
         readings = Walker((), _ARRAY_BUDGET).of_each(one for _, one in arrays) if arrays else []
@@ -140,28 +144,33 @@ class Description:
         return {_printable(name): _merged(texts) for name, texts in self._texts.items()}
 
     def add_text(self, name: str, text: str) -> None:
-        """Adds ``text`` under ``name``. A new name is ignored once there are too many names.
+        """Adds ``text`` under ``name``, and keeps any texts that the name already has.
 
-        A name may get several texts, as an attribute of many modules does.
+        For example, ``Dropout.p`` gets a text from each dropout layer. Once the description has
+        ``_NAMES_MAX`` names, further names are ignored.
         """
         if name in self._texts or len(self._texts) < _NAMES_MAX:
             self._texts.setdefault(name, []).append(text)
 
     def add_all(self, prefix: str, values: Mapping[Any, Any], depth: int = 0) -> None:
-        """Adds each item of a mapping under the name ``prefix + key``, except harmless ones.
+        """Describes each item of ``values`` under the name ``prefix + key``.
 
-        It takes a limited number of items. ``depth`` is their level of nesting.
+        It skips harmless settings, and the items after the first ``_BUDGET.width``. ``depth`` is
+        the number of containers or objects around the items.
         """
         for key in list(islice(values, _BUDGET.width)):
             if not is_harmless(str(key), selects=self._selects):
                 self.add(f"{prefix}{key}", _item(values, key), depth)
 
     def add(self, name: str, value: Any, depth: int = 0) -> None:
-        """Describes ``value`` under ``name``, and its items or attributes under ``name.key``.
+        """Adds a text for ``value`` under ``name``, and for its parts under ``name.key``.
 
-        A function of the script also adds its code. Parameters, Python modules, and objects that
-        were skipped or already described add nothing. ``depth`` is the value's level of nesting,
-        which is limited.
+        The parts are its items or attributes. For a function of the script, a digest of its code is
+        added too. Nothing is added for an ``nn.Parameter``, a Python module, or an object that was
+        skipped or already described.
+
+        ``depth`` is the number of containers or objects around ``value``. Beyond a limit, only
+        scalars, strings and paths are added.
         """
         if isinstance(value, str | os.PathLike) and Rules.PATH_SETTING.search(name):
             value = _absolute(os.fsdecode(value))
@@ -199,12 +208,14 @@ class Description:
             self._add_object(name, value, depth + 1)
 
     def settings_of(self, owner: Any) -> dict[str, Any]:
-        """Returns the attributes of ``owner`` that are settings rather than changing state.
+        """Returns the attributes of ``owner`` that are settings, and not state that changes.
 
-        It leaves out attributes that the script's methods write or that ``ftrain.keep()`` saves,
-        and those of ``nn.Module`` itself. Private attributes are left out too, except for numbers
-        in the script's own classes. As a side effect, it adds the code of the object's methods to
-        the description, if the script defines them.
+        It also adds the code of the methods that the script defines for ``owner`` to the
+        description. The result leaves out:
+
+        - attributes that those methods write, or that ``ftrain.keep()`` saves;
+        - the attributes that every ``nn.Module`` has;
+        - private attributes, except for numbers in an instance of the script's own class.
         """
         written = self._add_class(owner)
         is_own = is_scripts(module_of(type(owner)))
@@ -223,11 +234,16 @@ class Description:
         self._alive.append(value)
 
     def add_code(self, name: str, code: Code, module: str, variables: Mapping[str, Any]) -> None:
-        """Adds the digest of ``code`` under ``name``, and the values of the variables it reads.
+        """Adds the digest of a function or loop under ``name``, and describes the values it reads.
 
-        ``variables`` holds the variables that the code can see, and ``module`` names the code's
-        module. Each added variable is also noted in ``reads``. Harmless variables, and functions
-        that only report, are left out.
+        It leaves out harmless variables, and functions whose names suggest that they don't affect
+        the weights, such as ``plot``. ``self.reads`` records the name of each value that was
+        described.
+
+        Args:
+            code: the digest of the function or loop, and the list of variables that it reads.
+            module: the name of the module that the code is in.
+            variables: the current values of the variables that the code can see.
         """
         if code.digest:
             self.add_text(self.code_prefix + name, DIGEST + code.digest)
@@ -285,10 +301,10 @@ class Description:
 
     @functools.cached_property
     def _inside(self) -> str:
-        """Returns the prefix of the paths that are inside the output folder, and so don't count.
+        """Returns the output folder with a final "/". Paths with this prefix are not compared.
 
-        If the output folder contains the working directory, it may hold the inputs too. The result
-        is then a NUL character, which no path begins with.
+        If the working directory is inside the output folder, input files may be there too, and
+        their paths must be compared. The result is then a NUL character, which matches no path.
         """
         is_shared = f"{os.getcwd()}/".startswith(os.path.join(self._output, ""))
         return "\0" if is_shared else f"{self._output}/"
@@ -384,10 +400,14 @@ class Description:
         self.add_text(name, ARRAY + text if arrays else DIGEST + text)
 
     def _contents(self, value: Any, arrays: list[object], depth: int) -> str:
-        """Returns the text that one item of a long sequence contributes to the sequence's digest.
+        """Returns a text for ``value``, which is a long sequence or anything nested in one.
 
-        A number or a string gives its own text, and an array or a container gives a digest. An item
-        that does not count gives "". Each array that counts is also appended to ``arrays``.
+        - A scalar, a string or a path gives its own text.
+        - A container gives a digest of its items.
+        - An array gives its digest, or "" if it can't be hashed whole. It is also appended to
+          ``arrays``, which tells the caller that the sequence holds arrays.
+        - Any other object gives "". So does one that is skipped, or whose nesting ``depth`` is over
+          the limit.
         """
         if type(value) in (int, float):
             return str(value)
@@ -431,7 +451,10 @@ class Description:
         return digest.hexdigest()[:8]
 
     def _folder(self, path: str) -> str:
-        """Returns the text for a folder's path, cached because many data files share a folder."""
+        """Returns the text that describes the folder ``path``, with job ids and times masked.
+
+        The result is cached, because a long list of data files has few different folders.
+        """
         if path not in self._folders:
             self._folders[path] = self._text(path, self._job_ids)
         return self._folders[path]
@@ -439,10 +462,11 @@ class Description:
     # ---- the script's code
 
     def _only_reports(self, name: str) -> bool:
-        """Returns whether a function's name suggests that it can't affect the trained weights.
+        """Returns whether a function's ``name`` suggests that it can't affect the trained weights.
 
-        That holds for names of reporting functions, and for names of evaluating functions unless
-        evaluations select the result (``selects``).
+        That holds for a name with a word like "test", "export" or "plot". It also holds for a word
+        like "evaluate", unless evaluations decide when this trainer stops or which weights it
+        keeps.
         """
         found = words(name)
         return bool(
@@ -476,9 +500,11 @@ class Description:
         return code
 
     def _add_class(self, owner: object) -> set[str]:
-        """Adds the code of ``owner``'s methods, if the script defines them and they may train.
+        """Adds the code of the methods that the script defines for ``owner`` to the description.
 
-        Returns the names of the attributes that those methods write. Each class is processed once.
+        Returns the names of the attributes that the added methods write. A method whose name
+        suggests work outside of training, such as logging or saving, is left out, unless an added
+        method uses it or it calls ``backward`` or ``step()``. Each class is read only once.
         """
         kind = type(owner)
         if kind not in self._written:
@@ -562,12 +588,16 @@ def _item(values: Mapping[Any, Any], key: Any) -> Any:
 
 
 def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tuple[int, Any]:
-    """Follows the attribute names or keys ``steps`` from ``value``, without running script code.
+    """Looks up a chain such as ``cfg.optim.lr``, where ``value`` is ``cfg``.
 
-    Returns the number of steps that it could follow, and the value that they lead to. That value is
-    ``_ABSENT`` if it must not be described: a library's global, ``os.environ`` as a whole, an
-    attribute that ``ftrain.keep()`` saves, or an attribute of an object whose id is in ``skipped``.
-    A missing key or environment variable gives None.
+    ``steps`` are the attribute names or keys, here "optim" and "lr". The lookup stops before a step
+    that is not a stored attribute, such as a property, so that no code of the script runs.
+
+    Returns the number of steps taken, and the value reached. That value is:
+
+    - None for a missing key or environment variable;
+    - ``_ABSENT`` if it must not be described: a library's global, ``os.environ`` as a whole, an
+      attribute that ``ftrain.keep()`` saves, or one of an object whose id is in ``skipped``.
     """
     used = 0
     for step in steps:
@@ -609,9 +639,9 @@ def _without_host(text: str) -> str:
 
 
 def _digest(texts: Iterable[str]) -> str:
-    """Returns the prefix ``DIGEST`` followed by a 32-bit hash of ``texts``.
+    """Returns a 32-bit hash of ``texts``, after the marker ``DIGEST`` that shows it is a hash.
 
-    The hash is kept too short to confirm a guessed secret for certain.
+    A setting may be a secret, so the hash is too short to prove that a guess of it is right.
     """
     return DIGEST + xxhash.xxh32_hexdigest(ascii(list(texts)).encode())
 

@@ -61,10 +61,13 @@ _CHARACTERS_MAX = 60
 
 
 def loop_variables() -> dict[str, str]:
-    """Returns the variables of the ``for`` loops that the script is now in, as text by name.
+    """Returns the name and value, as text, of each variable of the script's running ``for`` loops.
 
-    The outermost loop comes first.  The parameters of an Optuna trial count as such a variable too.
-    Values that :func:`_text` can't describe are left out, and a long text is cut and gets a hash.
+    Inside ``for lr in rates:``, that may be ``{"lr": "0.1"}``.  The outermost loop comes first.  A
+    variable that holds an Optuna trial is included too, with the trial's parameters as its value.
+
+    Only numbers, strings, paths and small containers of these are included.  A long text is
+    shortened, and ends with a hash of the whole.
     """
     found: dict[str, str] = {}
     trial: object = None
@@ -141,7 +144,10 @@ def _plain_str(value: Any) -> str:
 
 
 def _first_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
-    """Yields a mapping's first items, without calling a method that the script defines."""
+    """Yields the first key-value pairs of ``mapping``, at most ``_TEXT_BUDGET.width`` of them.
+
+    It calls no method that the script defines.
+    """
     kind = type(mapping)
     width = _TEXT_BUDGET.width
     if runs_script_code(kind, "items", "__iter__", "__getitem__"):
@@ -161,7 +167,11 @@ def output_of(trainer: object) -> str:
 
 
 def _trainer_attribute(owner: Any, name: str) -> Any:
-    """Returns ``owner.name``.  A framework's property may run for that, but not the script's."""
+    """Returns the attribute ``name`` of ``owner``, without running any code of the script.
+
+    A property that a framework defines is called as usual.  Raises ``NeedsCodeError`` if only the
+    script's own property or ``__getattr__`` could give the value.
+    """
     kind = type(owner)
     getter = name if defines(kind, name) else "__getattr__"
     if runs_script_code(kind, getter, "__getattribute__"):
@@ -170,11 +180,16 @@ def _trainer_attribute(owner: Any, name: str) -> Any:
 
 
 def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
-    """Sets ``call.output`` and ``call.other_outputs`` from script values named like ``out_dir``.
+    """Finds the paths that the script writes to, and stores them in ``call``.
 
-    It searches the script's variables, and a few levels into its arguments and configurations.
-    ``output`` gets the first path whose name ends in "dir" or "folder", or else the first of all.
-    ``other_outputs`` gets the rest.  With ``files=False``, only names with those endings count.
+    It looks for names like ``out_dir`` among the script's variables, and a few levels inside them,
+    as in ``args.out_dir``.  ``call`` is unchanged if there is none.
+
+    - ``call.output`` gets the first path whose name ends in "dir" or "folder".  If no name does, it
+      gets the first path found.
+    - ``call.other_outputs`` gets the other paths, by name.
+
+    With ``files=False``, only names that end in "dir" or "folder" are considered.
     """
     variables = [pair for frame in script_frames() for pair in visible_variables(frame).items()]
     found: dict[str, str] = {}
@@ -224,7 +239,10 @@ def _settings_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_path(value: Any, path_class: type) -> bool:
-    """Whether ``value`` is a string, or a ``path_class`` whose text needs no code of the script."""
+    """Whether ``value`` is a string, or an instance of ``path_class`` such as ``PurePath``.
+
+    A path object is refused if converting it to a string would run a method of the script.
+    """
     kind = type(value)
     if issubclass(kind, str):
         return True
@@ -232,7 +250,7 @@ def _is_path(value: Any, path_class: type) -> bool:
 
 
 def _path_text(path: Any) -> str:
-    """Returns a path as a built-in string, even if it is one of a subclass, such as an enum."""
+    """Returns the string or path object ``path`` as a plain ``str``, never a subclass of it."""
     return str.__str__(os.fsdecode(path))
 
 
@@ -248,9 +266,9 @@ def _absolute(value: Any) -> str:
 def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> tuple[Folder, str]:
     """Compares the output paths of the ``saved`` run with those of this launch, ``now``.
 
-    Returns the greatest kind of difference among the paths, and a phrase about it for the user,
-    which is "" if nothing differs.  ``ids`` are the scheduler's ids for this job, which a path may
-    contain.
+    Returns how the most changed path differs, and a phrase that tells the user so.  From least to
+    most, a path is the same (the phrase is then ""), has another time stamp, has another job id, or
+    is another path altogether.  ``ids`` are this job's ids from a scheduler such as Slurm.
     """
     changes = [(_main_change(saved, now, ids), saved.output, now.output)]
     for name, new in now.other_outputs.items():
@@ -267,12 +285,17 @@ def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> 
 
 
 def _main_change(saved: Identity, now: Identity, ids: Collection[str]) -> Folder:
-    """Returns how ``now.output`` differs from ``saved.output``; ``SAME`` if either is unknown.
+    """Returns how this launch's output folder, ``now.output``, differs from the saved run's.
 
-    The paths are compared as absolute paths, relative to the run directory, and relative to the
-    working directory, and the smallest difference counts.  So a folder that was copied with the run
-    directory is the same.  A folder also counts as the same if it seems to have been moved: it has
-    its old name, and its old parent is gone.
+    The result is ``Folder.SAME`` also in these cases:
+
+    - Either folder is unknown.
+    - The paths are equal relative to the run directory or to the working directory, as after a copy
+      of the whole project.
+    - The folder seems to have been moved: it has the same name, and its old parent is gone.  This
+      does not apply to a Session's folder inside the working directory, which may not exist yet.
+
+    ``ids`` are this job's ids from the scheduler, to recognize paths that differ only by a job id.
     """
     if not (saved.output and now.output):
         return Folder.SAME

@@ -66,8 +66,9 @@ def describe_set_up(
     Call it before a restore changes any of them.
 
     Args:
-        in_full: False describes only ``call.configuration`` and the Hugging Face configs.  These
-            are quick to read, which matters in a restart.
+        call: what is known about the trainer or Session, such as its settings and callbacks.
+        in_full: if False, only the settings in ``call.configuration`` and the models' Hugging Face
+            configs are described.  These are quick to read, which matters in a restart.
         released: compute the code's digests as version 0.5.0 did, to compare with its records.
     """
     training, layers = run.training, _layers(run)
@@ -96,8 +97,8 @@ def describe_set_up(
 def describe_models(run: RunState) -> dict[str, str]:
     """Returns a description of the models only: their Hugging Face configs and their layers.
 
-    This is the part of :func:`describe_set_up` that training may change, so that a later trainer of
-    the same models may find other values.
+    Training may change these settings.  So if a script passes the same models to a second trainer,
+    their description may differ from the one at the start.
     """
     found = Description(skipped=map(id, layers := _layers(run)), reads_code=False)
     _add_configs(found, layers)
@@ -171,10 +172,11 @@ def _is_setting(name: str) -> bool:
 
 
 def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
-    """Adds the class name and the plain attributes of each module in ``layers`` to ``found``.
+    """Adds the class name and the settings of each module in ``layers`` to ``found``.
 
-    An attribute is named by its class, as in ``Dropout.p``, so all layers of a class share one
-    entry.  Wrappers such as DDP, and ftrain's own modules, are left out.
+    A setting's name begins with the layer's class, as in ``Dropout.p``, so all layers of a class
+    share one entry.  If the script defines the class, the code of its methods is added too.
+    Wrappers such as DDP, ftrain's own modules, and a layer's arrays are left out.
     """
     # A layer's arrays are caches, or follow from its settings.
     found.reads_arrays = False
@@ -190,11 +192,13 @@ def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
 
 
 def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> None:
-    """Adds each optimizer's class and hyperparameters, and the registered objects, to ``found``.
+    """Adds each optimizer's class and hyperparameters to ``found``.
 
-    Of a trainer's objects, only the learning rate schedulers are added.  If the script has loaded
-    its own checkpoint, the objects no longer have their initial values, and are marked as unknown.
-    So is the learning rate then, unless its group has an ``initial_lr``.
+    It also adds the settings of the other objects whose state ftrain saves, such as learning rate
+    schedulers.  With a trainer (``is_trainer``), it adds only the schedulers among them.
+
+    If the script has already loaded its own checkpoint, the initial values are lost.  Those objects
+    are then described as ``UNKNOWN``, and so is a learning rate without an ``initial_lr``.
     """
     training, is_loaded = run.training, has_stepped(run)
     for name, optimizer in training.optimizers.items():
@@ -229,8 +233,8 @@ class LoopValues:
     """Describes the code of the training loop that is about to begin, and the values it reads.
 
     Args:
-        set_up: the result of :func:`lines_of_callers` when the Session was created.  A loop around
-            those lines is not a training loop.
+        set_up: the line that each of the script's frames was on when the Session was created, by
+            the frame's id.  A loop around that line, such as a sweep, is not a training loop.
         output: the script's output folder.  Paths inside it are not described.
         released: compute the code's digests as version 0.5.0 did, to compare with its records.
     """
@@ -253,18 +257,23 @@ class LoopValues:
         self._reads = found.reads
 
     def stored(self) -> dict[str, str]:
-        """Returns the description to save with the run, with a hash in place of each name.
+        """Returns the loop's description in the form that is saved with the run.
 
-        So the saved record, like a snapshot's inventory, reveals no names of variables.
+        Each name is replaced by its hash, so that the saved file reveals no names of variables.
         """
         return {_key(name): text for name, text in self._texts.items()}
 
     def differences(self, stored: Mapping[str, str], given: Circumstances) -> list[Difference]:
-        """Returns how the loop's code and values differ from an earlier result of :meth:`stored`.
+        """Returns how the loop's code and values differ from the saved description ``stored``.
 
-        A difference is left out if the circumstances in ``given`` explain it, if the value reaches
-        only logs, or if it comes from the clock, the process or the restore.  The result is also
-        empty if ``stored`` describes another loop, or if no loop was found.
+        ``stored`` is an earlier launch's result of :meth:`stored`.  A difference is left out if:
+
+        - ``given`` explains it, for example by another number of ranks;
+        - the value can't affect training, as when it is only logged;
+        - the value is computed from the clock, from a fact about the process such as its attempt
+          number, or from restored state such as the step.
+
+        The result is [] also if ``stored`` describes another loop, or if no loop was found.
         """
         names = {_key(name): name for name in self._texts}
         saved = {names[key]: text for key, text in stored.items() if key in names}
@@ -284,8 +293,9 @@ class LoopValues:
     def _matters(self, name: str) -> bool:
         """Whether a change of the value called ``name`` makes this another experiment.
 
-        It does not if the value comes from the clock, the process or the restore, or if it can't
-        reach the training.  The first call analyses the script's source.
+        It does not if the value can't affect training.  Nor does it if the value is expected to
+        change, because it is computed from the clock, from a fact about the process such as its
+        attempt number, or from restored state.  The first call analyses the script's source.
         """
         if self._inputs is None:
             frames = script_frames()

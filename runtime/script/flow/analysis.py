@@ -4,12 +4,14 @@ The warnings about unsaved state use this.  It connects the source to the live v
 
 - A ``Look`` holds the script's variables and its objects' attributes at one step boundary.
 - An ``Owner`` is an object whose attributes the ``Look`` holds.
-- A ``Key`` identifies a live value: a scope and a variable, or an owner's id and an attribute.
+- A ``Scope`` is a function or module in the source.  Its *scope key* is a string that names it.
+- A ``Key`` identifies a live value: a scope key and a variable, or an owner's id and an attribute.
 - A ``Name`` identifies a variable or an attribute in the source (``program.py``).
 - ``Accesses`` are the names that a piece of code reads and writes (``liveness.py``).
 - A *level* is the ``Accesses`` of one iteration of a loop: first the step, then the loops around
   it, such as the epoch.
-- A *hook* is a function that the loop does not call itself, so that a library may call it.
+- A *hook* is any function in the source that the loop does not call itself.  A library may call it
+  during training, as a trainer calls a callback.
 """
 
 from __future__ import annotations
@@ -147,19 +149,23 @@ class ScriptAnalysis:
         return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
 
     def family(self, owner: Owner) -> str:
-        """Returns the name of the topmost base of the owner's class in the analysed source.
+        """Returns the name of the owner's topmost base class that the analysed source defines.
 
-        Classes with that base in common are treated as one (:meth:`Program.family`).  Returns "" if
-        the analysed source does not define the class.
+        That is the owner's own class if the source defines none of its bases, and "" if the source
+        does not define that class either.  The analysis uses this name for all classes with that
+        base, so that a subclass and its base have the same attributes.
         """
         kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
         own = next(iter(own_classes(kind)), kind)
         return self.program.family(class_name(own).rpartition(".")[2])
 
     def is_only_logged(self, owner: Owner) -> bool:
-        """Whether training uses no variable or attribute through which the object is reached.
+        """Whether the script uses the object ``owner`` at most for logging, and not for training.
 
-        The answer is False for a class, a function, and an object that a restore sets.
+        That holds if training uses none of the variables and attributes that refer to the object.
+        If it does use such an attribute, the same test is applied to the object that has the
+        attribute.  The answer is always False for a class, a function, and an object that ftrain
+        saves.
         """
         look = self.look
         pending = [owner]
@@ -188,7 +194,7 @@ class ScriptAnalysis:
     def may_use(self, held: HeldObject) -> bool:
         """Whether training may use ``held``, a library's object in an attribute of a model's layer.
 
-        The answer is False if the script uses that attribute for logging at most.
+        The answer is False only if the analysis shows that the attribute is unused or only logged.
         """
         key = id(held.layer), held.attribute
         return key not in self.look.values or self._is_used(key)
@@ -203,7 +209,7 @@ class ScriptAnalysis:
     def _holders(self) -> dict[int, list[Key]]:
         """Maps each owner's id to the keys of the variables and attributes that refer to it.
 
-        Such a value is the owner itself, or a container, bound method or ``partial`` that holds it.
+        They may refer to it directly, or through containers, bound methods or a ``partial``.
         """
         holders: dict[int, list[Key]] = defaultdict(list)
         scanned = 0
@@ -228,15 +234,21 @@ class ScriptAnalysis:
 
     @cached_property
     def callbacks(self) -> list[Accesses]:
-        """What each hook reads and writes, apart from constructors and methods for saving state."""
+        """The names that each hook reads and writes, with one ``Accesses`` for each hook.
+
+        Constructors, ``__repr__``, ``__str__`` and methods that save or load state are left out.
+        """
         return list(self._callbacks.values())
 
     def may_change(self, name: Name, *, from_elsewhere: bool) -> bool:
-        """Whether the loop or a hook may change ``name`` during training.
+        """Whether the variable or attribute ``name`` may be assigned or modified during training.
 
-        A function that only the code before the loop calls does not count.  With
-        ``from_elsewhere``, a plain function that the analysed source never calls counts too, since
-        other code may call it in training.
+        It may if the loop changes it, or if one of these hooks does:
+
+        - a generator, or a function that the source uses as a value, as in ``register(hook)``;
+        - a method that the source never calls, since a library may call it;
+        - with ``from_elsewhere``, also a plain function that the source never calls, since code
+          that was not analysed may call it.
         """
         return any(name in level.touched for level in self.levels) or any(
             scope.name in self._passed
@@ -248,7 +260,11 @@ class ScriptAnalysis:
 
     @cached_property
     def _passed(self) -> set[str]:
-        """The names that the source uses without calling them, as for a function in an argument."""
+        """The names that occur in the source other than as the callee of a call.
+
+        They show which functions are passed on, as in ``register(hook)``, and so may be called
+        later.
+        """
         nodes = [node for scope in self.program.scopes for node in scope.nodes]
         calls = {id(node.func) for node in nodes if isinstance(node, ast.Call)}
         return {last_name(node) for node in nodes if id(node) not in calls}
@@ -264,10 +280,11 @@ class ScriptAnalysis:
         return {scope: self._of_callback(scope) for scope in others if scope.name not in ignored}
 
     def _of_callback(self, scope: Scope) -> Accesses:
-        """Returns what the hook ``scope`` reads and writes, without its own locals in ``touched``.
+        """Returns the names that the hook ``scope`` reads and writes.
 
-        Each call has fresh locals, so it does not change those that a closure holds from an earlier
-        call.  A generator's locals do stay in ``touched``.
+        The result's ``touched``, the set of all names that the hook changes, leaves out the hook's
+        own local variables, because each call gets new ones.  A generator keeps its locals while it
+        is suspended, so they are not left out.
         """
         seen = self._liveness.of_function(scope)
         if _yields(scope):
@@ -307,9 +324,10 @@ class ScriptAnalysis:
 
     @cached_property
     def ends_steps_itself(self) -> bool:
-        """Whether the source mentions ``end_step``, so that the loop may go on after a snapshot.
+        """Whether the script seems to call ``end_step()`` itself: its source has that name.
 
-        With ``Session.steps()``, in contrast, the whole body has run when a step ends.
+        If so, more of the loop's body may run after a step's snapshot.  With ``Session.steps()``,
+        the whole body has run by then.
         """
         nodes = (node for scope in self.program.scopes for node in scope.nodes)
         return any(last_name(node) == "end_step" for node in nodes)
@@ -345,10 +363,12 @@ class ScriptAnalysis:
         return [step, epoch]
 
     def loop_counters(self) -> Iterator[Name]:
-        """Yields the training loop's counter if it affects training but starts over in a restart.
+        """Yields the name of the training loop's counter, if a restart would wrongly reset it.
 
-        That is the ``i`` of ``enumerate(session.steps())``, or of a ``range`` around
-        ``begin_step()``, unless the call's arguments use a restored value such as ``session.step``.
+        An example is ``i`` in ``for i, batch in enumerate(session.steps())``, or in
+        ``for i in range(n)`` around ``begin_step()``.  Nothing is yielded if the counter does not
+        affect training, or if ``enumerate`` or ``range`` is given a restored value such as
+        ``session.step``.
         """
         for loop, scope in self._loops[:1]:
             if isinstance(loop, ast.For) and isinstance(call := loop.iter, ast.Call):
@@ -368,11 +388,11 @@ def is_code(owner: Owner) -> bool:
 
 
 def _library_uses(owner: Owner, attribute: str) -> bool:
-    """Whether a library's code may use this attribute of the owner.
+    """Whether a library's code may use this ``attribute`` of the object ``owner``.
 
-    That is assumed for any instance of a library's class, except a plain namespace.  For an
-    instance of the script's class, a base class from a library must define or mention the
-    attribute.
+    - If the object's class is a library's, the answer is True, except for a plain namespace.
+    - If the class is the script's, the answer is True if it has a base class from a library that
+      defines the attribute, or whose methods use that name.
     """
     own, *bases = classes(type(owner.value))
     if not is_scripts(module_of(own)):

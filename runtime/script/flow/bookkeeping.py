@@ -1,8 +1,13 @@
 """Tells a library's bookkeeping, such as the table of a model card, from its training state.
 
-An attribute is bookkeeping if neither the script nor any code that a step may run mentions it, and
-if the hooks that run between steps only record it.  Code *mentions* an attribute if its name occurs
-there (``mentions.py``).  If the code can't be followed, the attribute counts as training state.
+*Bookkeeping* is an attribute of a library's object that has no effect on training, so a restart may
+lose it without a warning.  An attribute qualifies if both of these hold:
+
+- Neither the script nor any code that a step may run mentions it.  Code *mentions* an attribute if
+  its name occurs there (``mentions.py``).
+- The hooks that run between steps, such as ``on_log``, don't let it influence training.
+
+If the code can't be followed, the attribute counts as training state.
 """
 
 from __future__ import annotations
@@ -39,20 +44,21 @@ _WRITE_WEIGHTS = {"load_state_dict", "copy_"}
 
 
 class Bookkeeping:
-    """Decides which attributes of libraries' objects are bookkeeping in the loop of ``script``.
+    """Decides which attributes of libraries' objects are bookkeeping, for one training loop.
 
-    The analysis runs only once :meth:`covers` is asked about a library's class.
+    ``script`` is the analysis of that loop.  The libraries' code is read only when :meth:`covers`
+    first needs it.
     """
 
     def __init__(self, script: ScriptAnalysis) -> None:
         self._script = script
 
     def covers(self, kind: type, attribute: str) -> bool:
-        """Whether ``attribute`` of an instance of ``kind`` is only a library's bookkeeping.
+        """Whether ``attribute`` of an instance of the class ``kind`` is only bookkeeping.
 
-        True means that it has no effect on training.  The answer is False in case of doubt, and if
-        neither ``kind`` nor a base is from a library other than the known frameworks, such as
-        torch.
+        The answer is False in case of doubt.  It can be True only if ``kind`` or one of its bases
+        comes from a library.  The frameworks that ftrain knows, such as torch, don't count as
+        libraries here.
         """
         libraries = [base for base in own_classes(kind) if not is_scripts(module_of(base))]
         if not libraries or attribute in self._in_script:
@@ -73,10 +79,13 @@ class Bookkeeping:
 
     @cached_property
     def _mentions(self) -> tuple[set[str], Mentions]:
-        """The names mentioned by code that a step may run, and the ``Mentions`` that found them.
+        """Searches the code that training may run for the names that it mentions.
 
-        The ``Mentions`` has then also followed the hooks that run between steps, so its ``names``
-        include theirs.
+        Returns two results:
+
+        - the names in the code that a step may run;
+        - the finished search, a ``Mentions``.  Its ``names`` and ``functions`` cover both that code
+          and the hooks that run between steps.
         """
         look = self._script.look
         holders = [owner.value for owner in look.owners.values()]
@@ -97,9 +106,10 @@ class Bookkeeping:
         return in_steps, mentions
 
     def _is_only_recorded(self, attribute: str) -> bool:
-        """Whether the attribute has no effect on training in the functions that mention it.
+        """Whether the hooks that mention ``attribute`` only record it, as by logging it.
 
-        The answer is False if the source of one of those functions is not available.
+        True means that its value can't influence training there.  The answer is False if the source
+        of a function that mentions it is not available.
         """
         known, relevant = self._influence
         functions = self._mentions[1].functions
@@ -108,10 +118,13 @@ class Bookkeeping:
 
     @cached_property
     def _influence(self) -> tuple[set[str], set[str]]:
-        """The scope keys of the functions that steps and hooks may run, and a set of attributes.
+        """Finds which attributes can influence training, in the functions that steps and hooks run.
 
-        The set has the names of the attributes that can influence training in those functions.
-        Functions without source are left out.
+        Returns two sets:
+
+        - the functions that were analysed, each as its ``Scope.key``.  A function without source is
+          missing here;
+        - the names of the attributes that can influence training in those functions.
         """
         functions = self._mentions[1].functions
         keys = set(map(own_scope, functions))

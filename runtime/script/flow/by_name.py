@@ -21,27 +21,31 @@ def names_time(name: str) -> bool:
 
 
 class JudgeByName(Judge):
-    """Tells ``Influence`` which calls affect the training, by guessing from their names.
+    """Guesses from a call's name whether it affects training, for the data flow analysis.
 
-    A call that looks harmless is taken to be so, because a false warning is worse than a missing
-    one.
+    ``Influence`` does that analysis, and asks this class about each call.  A call whose name looks
+    harmless is taken to be harmless, because a false warning is worse than a missing one.
     """
 
     def __init__(self, program: Program) -> None:
         self._program = program
 
     def is_harmless(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether the call is named like logging or waiting."""
+        """Whether the call seems to leave training unchanged, judging by its name.
+
+        That holds for logging, and for calls such as ``barrier``, ``sleep`` or ``mkdir``.
+        ``scope`` is the function or module that the call is in.
+        """
         name = last_name(call.func)
         # An executor calls its first argument.
         function = call.args[0] if name == "submit" and call.args else call.func
         return name in Guesses.CALLS_WITHOUT_EFFECT or self._logs(function, scope)
 
     def has_effect(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether the call seems to train, even if its result is only logged.
+        """Whether the call seems to train, and so matters even if its result is only logged.
 
-        That holds for ``backward()``.  It also holds for ``step()``, and for a library's function
-        that is named like training, unless they belong to a logger, a file or a progress bar.
+        ``backward()`` always does.  So do ``step()`` and a library's function whose name suggests
+        training, unless they are called on a logger, a file or a progress bar.
         """
         name = last_name(call.func)
         if name == "backward":
@@ -57,18 +61,27 @@ class JudgeByName(Judge):
         return is_logging(name)
 
     def is_for_logs(self, changed: ast.AST) -> bool:
-        """Whether the object is named like the logs that Trainer gives to a callback."""
+        """Whether ``changed``, an object that the code writes into, is named ``logs``.
+
+        Hugging Face's Trainer passes a dict of that name to callbacks, so what is written into it
+        is taken to be only logged.
+        """
         return last_name(changed) == Guesses.CALLBACK_LOGS
 
     def is_handed_back(self, returned: ast.AST) -> bool:
-        """Whether the value is named like the control object that Trainer gives to a callback."""
+        """Whether ``returned``, the value of a ``return`` statement, is named ``control``.
+
+        Hugging Face's Trainer passes an object of that name to callbacks.  A callback that only
+        returns it does not affect training by doing so.
+        """
         return last_name(returned) == Guesses.CALLBACK_CONTROL
 
     def _logs(self, function: ast.expr, scope: Scope) -> bool:
-        """Whether the callee ``function`` seems to log, or to belong to a logger, file or bar.
+        """Whether the called expression ``function`` seems to log, or to use a file.
 
-        It checks each part of the dotted name, and the calls whose results were assigned to that
-        part, such as ``open()`` or the constructor of a progress bar.
+        For ``a.b.write``, it checks ``a``, ``a.b`` and ``a.b.write``.  One of them must be named
+        like logging, or be assigned the result of ``open()`` or of a call that is named like
+        logging, such as a progress bar's constructor.
         """
         for part in chain(function):
             values = self._program.values(part, scope)

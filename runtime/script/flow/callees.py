@@ -1,9 +1,15 @@
-"""Finds out whether a call only logs or saves, by what its callee resolves to.
+"""Finds out whether a call in the script only logs or saves, by looking up what it calls.
 
-It runs none of the script's code, and imports nothing.  An expression *resolves* to its *meanings*,
-which are all the things that it may stand for: a library's object (``_Library``), a live object or
-a class's instance (``_Object``), or a function of the script (``_Function``).  ``_ANYTHING`` is the
-meaning of what can't be resolved.  None has no meaning, since no call on it can run.
+It runs none of the script's code, and imports nothing.  The *meanings* of an expression are all the
+things that it may stand for.  A *resolver* (``Names``) finds them.  A meaning is one of these:
+
+- ``_Library``: something from a library, known by dotted *paths* such as ``logging.info``.
+- ``_Object``: a live object, or an instance of a known class.
+- ``_Function``: a function of the script.
+- ``_ANYTHING``: a value about which nothing is known.
+
+The value None gives no meaning, since no call on it can run.  A *live* value is one that exists in
+the running process now.
 
 A *logger* or *saver* is a library's function in ``Rules.LOGGERS_AND_SAVERS``, such as ``print``, or
 a function of the script that does no more than call those.  A *binding* is a place in the source
@@ -130,9 +136,10 @@ class Names:
 
     @classmethod
     def of_frame(cls, frame: FrameType, scope: ast.AST, loops: tuple[ast.AST, ...]) -> Names:
-        """Returns a resolver for the training ``loops`` of a running frame, with its live values.
+        """Returns a resolver for the code that ``frame`` runs, with its variables' live values.
 
-        ``scope`` is the syntax tree of the frame's function or module.
+        ``scope`` is the syntax tree of the frame's function or module, and ``loops`` are the
+        training loops in that tree.
         """
         unset = dict.fromkeys(local_names(frame))
         file = file_of(frame.f_code.co_filename)
@@ -150,21 +157,30 @@ class Names:
         return cls(file, function.__globals__, scope, live, known)
 
     def only_logs(self, call: ast.Call) -> bool:
-        """Whether every possible callee is a logger or a saver, and no argument has an effect."""
+        """Whether ``call`` does nothing but log or save.
+
+        Everything that it may call must be a logger or a saver.  Also, evaluating its arguments
+        must not seem to train or to change anything, as ``print(next(batches))`` does.
+        """
         if not all(map(_is_logger, self._meanings(call.func))):
             return False
         return not any(map(self.has_effect, ast.iter_child_nodes(call)))
 
     def is_harmless(self, function: ast.expr) -> bool:
-        """Whether all that ``function`` may stand for is a logger or is listed as harmless.
+        """Whether a call of the expression ``function`` only logs, waits or does similar work.
 
-        ``Rules.HARMLESS_CALLS`` lists functions such as ``barrier``.  A library's saver does not
-        count as a logger here.
+        Each of its meanings must be a logger, or be in ``Rules.HARMLESS_CALLS``, as ``barrier`` is.
+        The answer is False for a library's saver, such as ``torch.save``.
         """
         return all(map(_is_harmless, self._meanings(function)))
 
     def only_computes(self, function: ast.expr) -> bool:
-        """Whether the expression stands for a library's function that only returns a result."""
+        """Whether a call of the expression ``function`` seems to only return a result.
+
+        That holds for the functions of packages such as ``math``, ``numpy`` and ``torch``, and for
+        any method that is named like one of a tensor, a string or a dict.  It does not hold if the
+        name suggests training or a change in place, as ``step`` and ``append`` do.
+        """
         name = last_name(function)
         if mutates(name) or name in _CHANGING_BUILTINS or words(name) & Rules.CALLS_KEPT_IN_DIGEST:
             return False
@@ -204,7 +220,11 @@ class Names:
         return False
 
     def _is_silent(self, node: ast.AST) -> bool:
-        """Whether this part of a function only logs or saves, or sets locals to do so."""
+        """Whether ``node``, a statement or expression in a function, does no more than log or save.
+
+        It may also test conditions, and assign local variables that prepare the output, such as a
+        message or a path.  A function of the script is a logger if all of its statements pass.
+        """
         if isinstance(node, ast.Expr):
             is_logged = isinstance(node.value, ast.Call) and self.only_logs(node.value)
             return is_logged or isinstance(node.value, ast.Constant)
@@ -227,7 +247,10 @@ class Names:
         return all(map(self._is_silent, ast.iter_child_nodes(node)))
 
     def _prepares(self, call: ast.Call) -> bool:
-        """Whether the call only makes a string, a path or a copy, as logging may need."""
+        """Whether the call seems to only prepare a value for logging or saving.
+
+        Examples are ``loss.item()``, ``model.state_dict()`` and ``os.path.join()``.
+        """
         if isinstance(call.func, ast.Attribute) and call.func.attr in Rules.READING_METHODS:
             return True
         return self._is_from(call.func, Rules.PREPARING_PACKAGES)
@@ -286,11 +309,12 @@ class Names:
             yield from self._deeper()._bound(binding)
 
     def _pending(self, bindings: list[Any], home: ast.AST, *, is_unset: bool) -> list[Any]:
-        """Returns the ``bindings`` of a live variable that may still give it another value.
+        """Returns those ``bindings`` of a variable that may still replace its live value.
 
-        These are the bindings inside the analysed loops or function.  If the variable is None or
-        not set (``is_unset``), so are all others that may run later.  ``home`` is the function or
-        module that the variable belongs to.
+        A binding inside the training loops always may.  If this resolver has no loops, the same
+        holds for a binding inside its function.  If the variable is now None or unset
+        (``is_unset``), any other binding that may still run is included too.  ``home`` is the
+        function or module that the variable belongs to.
         """
         line = self._running_line(home)
         pending = []
@@ -314,10 +338,11 @@ class Names:
         return 0
 
     def _bound(self, target: Any) -> Iterator[_Meaning]:
-        """Yields the meanings of the value that the binding ``target`` receives.
+        """Yields the meanings of the value that the binding ``target`` gives to its variable.
 
-        ``target`` is an assignment's or ``with`` statement's target, an imported name, a parameter
-        or a ``def``.  Any other binding yields ``_ANYTHING``.
+        For the ``log`` in ``log = print``, these are the meanings of ``print``.  It understands
+        assignments, ``with ... as``, imports, parameters and ``def``.  For any other binding, such
+        as the variable of a ``for`` loop, it yields ``_ANYTHING``.
         """
         parent = self.file.parents[target]
         if isinstance(target, ast.FunctionDef):
@@ -377,9 +402,12 @@ class Names:
     def _arguments(self, function: Any, parameter: ast.arg) -> list[ast.AST | None]:
         """Returns the expression that each call of ``function`` passes for ``parameter``.
 
-        A call that omits it contributes the default.  Returns [] unless all calls are known.  For
-        that, the function must be in ``__main__``, which no other file is taken to call, and every
-        use of its name must be a direct call without ``*`` or ``**`` arguments.
+        For a call that omits the argument, the list has the parameter's default.  The list is empty
+        if there is no call, or if some calls may be unknown:
+
+        - The function is not in ``__main__``, so another file may call it.
+        - Its name is used other than in a direct call.
+        - A call has ``*`` or ``**`` arguments.
         """
         declared = function.args
         positional = [*declared.posonlyargs, *declared.args]
@@ -475,10 +503,11 @@ class Names:
                 yield from names._bound(store)
 
     def _stores(self, holder: _Object, name: str) -> Iterator[tuple[Names, ast.Attribute]]:
-        """Yields each assignment that may set ``holder``'s attribute ``name``, with its resolver.
+        """Yields each assignment in the source that may set the attribute ``name`` of ``holder``.
 
-        It searches this resolver's file, and the files of the script's classes of ``holder``.  An
-        assignment to ``self.name`` in an unrelated class is left out.
+        Each result is a resolver for the assignment's file, and the target, such as ``self.name``.
+        It searches this resolver's file, and the files in which the script defines methods of
+        ``holder``.  An assignment to ``self.name`` in an unrelated class is left out.
         """
         own = [base for base in classes(holder.kind) if is_scripts(module_of(base))]
         members = (member for base in own for member in class_members(base).values())
@@ -511,10 +540,10 @@ def _is_harmless(callee: _Meaning) -> bool:
 
 
 def _sets_more_than_locals(nodes: Collection[ast.AST]) -> bool:
-    """Whether the function that consists of ``nodes`` may change state outside of itself.
+    """Whether a function may change state outside of itself.  ``nodes`` are all its syntax nodes.
 
-    It does if it has ``global`` or ``nonlocal``, assigns an attribute, or changes a container that
-    is not in a variable that it has assigned.
+    It may if it has ``global`` or ``nonlocal``, or assigns an attribute.  It also may if it changes
+    a container, as in ``seen.append(x)``, unless the function itself assigns ``seen``.
     """
     assignments = (node for node in nodes if isinstance(node, ast.Assign))
     made = {last_name(target) for assignment in assignments for target in assignment.targets}
@@ -546,10 +575,11 @@ def _results(callees: Iterable[_Meaning]) -> Iterator[_Meaning]:
 
 
 def _followed(meanings: Iterable[_Meaning], step: str) -> Iterator[_Library]:
-    """Yields each meaning's library paths with ``step`` appended, such as ".name", "()" or "[]".
+    """Yields the meanings that result from an attribute access, a call or indexing on ``meanings``.
 
-    For an object, the paths are those of its library classes.  A function of the script has no
-    paths, so it yields ``_ANYTHING``.
+    ``step`` is that operation as text: ".name", "()" or "[]".  It is appended to each library path,
+    so that ``logging.getLogger`` with "()" gives ``logging.getLogger()``.  An object's paths are
+    those of its library classes.  A function of the script has no path, and gives ``_ANYTHING``.
     """
     for meaning in meanings:
         known = _bases(meaning.kind) if isinstance(meaning, _Object) else meaning
