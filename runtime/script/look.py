@@ -48,7 +48,10 @@ Key = tuple[Any, str]
 
 @dataclass(frozen=True, slots=True)
 class Loop:
-    """A function of the script that is on the stack, and the line that it has reached."""
+    """A function or module of the script that is on the stack, and the line that it has reached.
+
+    The line tells which of the loops in that code are running.
+    """
 
     scope: str
     line: int
@@ -68,8 +71,9 @@ class Owner:
 
 @dataclass(slots=True)
 class HeldObject:
-    """A library's object, or a container of such objects, that a model's layer holds.
+    """An object from a library, or a container of such objects, that a model's layer refers to.
 
+    Its attributes are collected too, because they may have state that a restart would lose.
     ``value`` is the attribute named ``attribute`` of ``layer``, or is nested inside that attribute.
     """
 
@@ -83,8 +87,8 @@ class HeldObject:
 class Look:
     """The script's variables and its objects' attributes between two steps.
 
-    ``values`` has them all, by :data:`Key`.  The other fields say where they were found, and which
-    objects a restore sets.
+    ``values`` has each variable under ``(scope, name)``, and each attribute under ``(id of its
+    owner, name)``.  The other fields say where they were found, and which objects ftrain restores.
     """
 
     # What is left out: the values that ftrain.keep() saves, and FSDP's stand-ins for parameters.
@@ -111,33 +115,39 @@ class Look:
     left_out: list[str] = field(default_factory=list)  # labels of what a limit has cut short
 
     def allowance(self) -> Budget:
-        """Return the budget of work for reading the collected values.
+        """Return a new ``Budget`` that limits the work of reading the collected values.
 
-        It is a fixed amount plus an amount for each layer of the models.  Nothing else in the
-        script raises it.
+        The limit grows with the number of layers in the models, but not with the amount of data
+        that the script holds.
         """
         return Budget(work=_UNITS + _UNITS_PER_LAYER * len(self.layers))
 
     def first_parts(self, parts: Mapping[str, Any], label: str) -> dict[str, Any]:
-        """Return the first ``PARTS_MAX`` of an object's attributes or of a scope's variables.
+        """Return a copy of ``parts`` that is cut to its first ``PARTS_MAX`` entries.
 
-        If ``parts`` has more, ``label`` is appended to ``left_out``.
+        ``parts`` has an object's attributes or a scope's variables, and ``label`` names that object
+        or scope.  If entries are cut off, ``label`` is recorded in the list ``left_out``.
         """
         if len(parts) > PARTS_MAX:
             self.left_out.append(label)
         return dict(islice(parts.items(), PARTS_MAX))
 
     def is_restored(self, value: object) -> bool:
-        """Whether a restore sets ``value``: its id is in ``saved``, ``data`` or ``user``."""
+        """Whether ftrain restores the object ``value`` after a restart.
+
+        It restores the registered objects, the loader and its parts, and what is in
+        ``session.state``.
+        """
         return id(value) in self.saved or id(value) in self.data or id(value) in self.user
 
     def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
-        """Record ``owner`` and its attributes, and return the added pairs of name and value.
+        """Collect ``owner``, and return its collected attributes as ``(name, value)`` pairs.
 
-        Attributes that ftrain already saves, and torch's own attributes of modules and optimizers,
-        are left out.  A module's non-persistent buffers are included.  It also adds the Python
-        modules that define the object's classes to ``modules``, and the names of submodules to
-        ``models``.
+        It skips attributes that ftrain already saves, and torch's internal attributes of an
+        ``nn.Module`` or an optimizer.  Non-persistent buffers count as attributes.
+
+        It also records the globals of the Python modules that define the object's classes, in
+        ``modules``, and the names of an ``nn.Module``'s children, in ``models``.
         """
         kind, key = type(owner.value), id(owner.value)
         self.owners[key] = owner
@@ -160,9 +170,11 @@ class Look:
 
 
 def own_classes(kind: type) -> list[type]:
-    """Return the class and its bases, without those from the packages in ``FRAMEWORKS``.
+    """Return ``kind`` and its base classes, without those of frameworks or the standard library.
 
-    The list is empty for any class that derives from one of torchmetrics.
+    ``FRAMEWORKS`` lists the packages, such as torch, whose state ftrain saves or does not need.  So
+    a script's ``class Net(nn.Module)`` gives ``[Net]``.  Any subclass of a torchmetrics class gives
+    ``[]``.
     """
     packages = [(one, module_of(one).partition(".")[0]) for one in classes(kind)]
     if any(package == "torchmetrics" for _, package in packages):
@@ -176,9 +188,10 @@ def is_metric(value: object) -> bool:
 
 
 def is_plain(value: object) -> bool:
-    """Whether ``value`` is a namespace or an instance of a script's class, with no ``state_dict``.
+    """Whether ``value`` is a simple holder of attributes that has no ``state_dict`` method.
 
-    Classes, tuples, dicts, lists, tensors and the script's iterators don't count.
+    It must be a ``SimpleNamespace``, an ``argparse.Namespace``, or an instance of a class that the
+    script defines.  Iterators, classes, and subclasses of tuple, dict, list or tensor give False.
     """
     kind = type(value)
     if is_atom(value) or issubclass(kind, type | tuple | dict | list | torch.Tensor):

@@ -76,16 +76,17 @@ def _exits_program(node: ast.AST) -> bool:
 
 
 class LoopExits:
-    """Tells whether the script's loop may be left in a step before the optimizer's update.
+    """Tells whether the script may leave its training loop before a step's optimizer update.
 
-    Create it inside the generator that the loop iterates.  If the script leaves a step before its
-    update, ftrain saves the state from before that step, and so it has to prepare that state in
-    every step.  :attr:`before_update` says whether that is necessary.
+    If the script does that, ftrain must save the state from before that step.  Such a loop makes
+    ftrain prepare that state in every step, which other loops don't need.
+
+    Create this object inside the generator that the loop iterates, such as ``Session.steps()``.
 
     Attributes:
-        source: the loop's syntax node; None if it has no source, or is no ``for`` statement.
-        has_exit: whether the loop's source has an exit.
-        before_update: whether the loop may be left before a step's update.
+        source: the loop's ``ast.For`` node; None if the source is missing or has no such loop.
+        has_exit: whether the loop's body has a ``break``, ``return`` or ``sys.exit(0)``.
+        before_update: whether the loop may be left before a step's update.  It is True if in doubt.
     """
 
     def __init__(self) -> None:
@@ -104,11 +105,13 @@ class LoopExits:
         self._awaits_update = self.has_exit and not is_unpredictable
 
     def updating(self) -> None:
-        """Clear :attr:`before_update` if the optimizer's update precedes all of the loop's exits.
+        """Check whether the running ``optimizer.step()`` comes before all of the loop's exits.
 
-        Call this while an optimizer steps, when the loop's frame is at the line of the update.
-        Only the first call has an effect.  No call has one if the loop has no exit, or iterates
-        something like ``zip`` that may drop a step.
+        If so, the loop can't be left before a step's update, and :attr:`before_update` becomes
+        False.  Call this during the optimizer's step, because the stack then shows its line.
+
+        Only the first call checks.  There is no check if the loop has no exit, or if it iterates
+        ``zip`` or ``takewhile``, which can end the loop after a step has begun.
         """
         if not self._awaits_update:
             return
@@ -118,7 +121,7 @@ class LoopExits:
             self.before_update = not _updates_first(self.source.body, frame.f_lineno)
 
     def frame(self) -> FrameType | None:
-        """The frame that runs the loop; None if it is not on the calling thread's stack."""
+        """The frame that runs the script's loop; None if it is not on this thread's stack."""
         for frame in callers():
             if frame.f_code is self._code:
                 return frame
@@ -171,10 +174,11 @@ def function_of(frame: FrameType) -> Place:
 
 
 def loop_head() -> Place | None:
-    """Return the place of the ``for`` statement that iterates the calling generator.
+    """Return the bytecode position of the ``for`` statement that iterates the calling generator.
 
-    Call this when the generator has just started.  The result is None if the generator is advanced
-    in another way, such as by ``next()``.
+    Call this from a generator such as ``Session.steps()`` when it has just started, and keep the
+    result for :func:`how_left`.  It is None if no ``for`` advances the generator, as with
+    ``next()``.
     """
     frame = loop_frame()
     if frame is None or not bytecode.is_fetching_item(frame):
@@ -183,15 +187,15 @@ def loop_head() -> Place | None:
 
 
 def how_left(head: Place | None) -> tuple[Reason, Place | None]:
-    """Return why the script has left the loop over the calling generator, and at which place.
+    """Return why the script has left its loop, and the bytecode position where it did so.
 
-    Call this while the generator is being closed.  Python closes a generator in the same way for a
-    ``break`` and for an exception, and does not show it the exception.  So this looks at the
-    instruction that has dropped the generator.  If the loop's frame is not found, the result is
+    Call this from the generator that the loop iterates, while that is being closed.  Python does
+    not tell a generator whether a ``break`` or an exception closes it, so this looks at the
+    instruction that the loop's frame is running.  If that frame is not found, the result is
     ``(Reason.EXCEPTION, None)``.
 
     Args:
-        head: what :func:`loop_head` returned when the generator started.
+        head: the position of the loop's ``for``, from :func:`loop_head`.
     """
     frame = loop_frame()
     if frame is None:
@@ -206,16 +210,19 @@ def how_left(head: Place | None) -> tuple[Reason, Place | None]:
 
 
 def left_by_break() -> bool:
-    """Whether ``break`` or ``return`` has left the loop over the calling generator.
+    """Whether the script has left its loop by ``break`` or ``return``.
 
-    Call this while the generator is being closed.
+    Call this from the generator that the loop iterates, while that is being closed.
     """
     frame = loop_frame()
     return frame is not None and bytecode.is_dropping_iterator(frame)
 
 
 def is_exiting(frame: FrameType) -> bool:
-    """Whether the frame is at ``sys.exit(0)``, or at another exit with code 0."""
+    """Whether the frame is running ``sys.exit``, ``exit``, ``quit`` or ``raise SystemExit``.
+
+    This is read from the source text, where the exit code must be a literal 0 or be absent.
+    """
     number, columns = bytecode.running_expression(frame)
     lines = lines_of(frame.f_code.co_filename, frame.f_globals)
     line = lines[number - 1] if 1 <= number <= len(lines) else ""
@@ -224,7 +231,10 @@ def is_exiting(frame: FrameType) -> bool:
 
 
 def has_passed(trace: TracebackType | None, place: Place) -> bool:
-    """Whether the exception with this traceback has passed through ``place``."""
+    """Whether the traceback ``trace`` includes ``place``, which is an instruction or a function.
+
+    If it does, the exception was raised there or has propagated through there.
+    """
     while trace is not None:
         if trace.tb_frame.f_code is place.code and place.offset in (None, trace.tb_lasti):
             return True

@@ -31,15 +31,19 @@ def is_scripts(module: str) -> bool:
 
 
 def has_met_installed_module() -> bool:
-    """Whether any call of :func:`is_scripts` so far found a library outside ``site-packages``.
+    """Whether :func:`is_scripts` has so far seen a library installed outside ``site-packages``.
 
-    ``pip install --target`` installs such libraries.
+    ``pip install --target`` installs libraries that way.  An earlier release of ftrain took them
+    for the script's own code, so the restart check can't fully compare with what it saved.
     """
     return any(_installed_files.values())
 
 
 def _is_installed(module: str, path: str) -> bool:
-    """Whether an installer has listed the module's file, as ``pip install --target`` does."""
+    """Whether ``path``, the file of the module named ``module``, belongs to an installed package.
+
+    It does if a ``*.dist-info/RECORD`` beside the top-level package lists it, as pip's records do.
+    """
     depth = module.count(".") + Path(path).name.startswith("__init__.")
     parents = Path(path).parents
     if depth >= len(parents):

@@ -44,16 +44,16 @@ class Identity:
 
 
 def writes(tensor: torch.Tensor) -> int:
-    """Return the tensor's version counter, which counts in-place writes except through ``.data``.
+    """Return the tensor's version counter, which goes up with each in-place write.
 
-    An inference tensor has no counter, and gives 0.
+    Writes through ``.data`` are not counted.  An inference tensor has no counter, and gives 0.
     """
     with torch._C.DisableTorchFunction():
         return 0 if tensor.is_inference() else tensor._version
 
 
 def generator_state(value: Any) -> Any:
-    """Return the state of a Python, torch or NumPy random number generator, for comparisons.
+    """Return the state of a Python, torch or NumPy random number generator, to compare with ``==``.
 
     The result is None for any other value, and for ``random.SystemRandom``, which has no state.
     """
@@ -68,7 +68,10 @@ def generator_state(value: Any) -> Any:
 
 
 def source_of(generator: Any) -> Any:
-    """Return the bit generator that holds a NumPy generator's state; any other value as it is."""
+    """Return the ``BitGenerator`` that holds the state of a NumPy ``Generator`` or ``RandomState``.
+
+    Any other value is returned unchanged.
+    """
     has_source = type(generator) is np.random.Generator or type(generator) is np.random.RandomState
     return generator._bit_generator if has_source else generator
 
@@ -109,16 +112,20 @@ def keyed_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]:
 
 
 def subscript(key: Any, position: int) -> str:
-    """Return the text ``[key]``, which names an item of a container.
+    """Return the text that names a container's item, such as ``['lr']`` for the key "lr".
 
-    A very long string or bytes key is cut short, and the item's ``position`` is added to it.
+    ``position`` is the item's index in the container.  It is used only for a very long str or bytes
+    key, which is shortened, as in ``['abc'... at 7]``.
     """
     is_long = (type(key) is str or type(key) is bytes) and len(key) > _KEY_LENGTH_MAX
     return f"[{key[:32]!r}... at {position}]" if is_long else f"[{key!r}]"
 
 
 def attributes(value: object, limit: int = sys.maxsize) -> dict[str, Any]:
-    """What an object stores in its slots, and the first ``limit`` items of its ``__dict__``."""
+    """Return an object's stored attributes by name, from its ``__dict__`` and its ``__slots__``.
+
+    At most ``limit`` entries are taken from the ``__dict__``.
+    """
     found: dict[str, Any] = {}
     for kind in _MRO(type(value)):
         members = _MEMBERS(kind)
@@ -136,7 +143,7 @@ def attributes(value: object, limit: int = sys.maxsize) -> dict[str, Any]:
 
 
 def classes(kind: type) -> tuple[type, ...]:
-    """The class and its bases, without asking a metaclass."""
+    """Return the class and all of its bases: its ``__mro__``, read without running a metaclass."""
     found: tuple[type, ...] = _MRO(kind)
     return found
 

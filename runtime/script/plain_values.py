@@ -81,7 +81,10 @@ class NeedsCodeError(Exception):
 
 
 def has_plain_operators(value: object) -> bool:
-    """Whether the value itself is plain.  Unlike :func:`is_plain_data`, this ignores its items."""
+    """Whether all of the value's operators, such as ``==``, are Python's, NumPy's or torch's.
+
+    A container's items are not examined.  A NumPy array of Python objects gives False.
+    """
     for base in classes(type(value)):
         if id(base) not in _PLAIN_CLASSES and any(map(_OPERATOR.fullmatch, class_members(base))):
             return False
@@ -117,11 +120,14 @@ def is_session(value: object) -> bool:
 
 
 def attribute_of(owner: Any, name: str) -> Any:
-    """Return ``owner.name`` if it is stored in the owner or in its class.
+    """Return ``owner.name``, if that can be read without running the script's code.
+
+    This works for values stored in the object or its class, an ``nn.Module``'s parameters and
+    children, and the entries of an OmegaConf configuration.
 
     Raises:
         NeedsCodeError: a property, a method or other code would have to run.
-        AttributeError: the owner has no such attribute.
+        AttributeError: the object has no such attribute.
     """
     kind = type(owner)
     if is_config(owner):
@@ -155,9 +161,11 @@ def _member(kind: type, name: str) -> tuple[type | None, Any]:
 
 
 def _is_stored_field(owner: object, definer: type | None, name: str) -> bool:
-    """Whether reading ``owner.name`` runs only code of Python, NumPy, torch or ftrain.
+    """Whether the descriptor behind ``owner.name`` is known to run none of the script's code.
 
-    ``name`` is a descriptor, such as a property or a slot, of the class ``definer``.
+    ``definer`` is the class that defines the descriptor.  Slots, named tuples' fields, the
+    properties of ``Enum`` and ``Session``, and an array's ``shape``, ``ndim`` and ``dtype`` are
+    safe to read.
     """
     if definer is None:
         return False
@@ -178,10 +186,14 @@ def _class_attribute(kind: type, name: str) -> Any:
 
 
 def _fallback_attribute(owner: Any, name: str) -> Any:
-    """Return what the owner's ``__getattr__`` gives for ``name``, if that is a mere lookup.
+    """Return ``owner.__getattr__(name)``, if that method is known to only look up a stored value.
 
-    This is so for ``torch.nn.Module``'s, and for ``dict.get`` and ``dict.__getitem__``.  Any other
-    raises :class:`NeedsCodeError`.  An owner without ``__getattr__`` raises ``AttributeError``.
+    The known methods are ``nn.Module.__getattr__``, and a ``__getattr__`` that is set to
+    ``dict.get`` or ``dict.__getitem__``.
+
+    Raises:
+        NeedsCodeError: the owner has another ``__getattr__``.
+        AttributeError: the owner has no ``__getattr__``.
     """
     definer, fallback = _member(type(owner), "__getattr__")
     if definer is None:
@@ -194,7 +206,10 @@ def _fallback_attribute(owner: Any, name: str) -> Any:
 
 
 def item_of(container: Any, key: Any) -> Any:
-    """The value of ``container[key]``.  Unlike the script, it adds nothing to a ``defaultdict``."""
+    """Return ``container[key]``, or raise ``NeedsCodeError`` if that may run the script's code.
+
+    For a key that a ``defaultdict`` lacks, it returns the default value without inserting it.
+    """
     if not is_plain_data(key):
         raise NeedsCodeError(key)
     if is_config(container):
@@ -224,7 +239,7 @@ def config_keys(config: Any) -> list[Any]:
 
 
 def config_data(config: Any) -> dict[Any, Any] | list[Any]:
-    """A configuration's values in a dict or a list.  Nested configurations are converted too."""
+    """Convert an OmegaConf configuration to nested dicts and lists, resolving interpolations."""
     is_list = module_of(type(config)) == "omegaconf.listconfig"
     keys: Iterable[Any] = range(len(config)) if is_list else config.keys()
     values = {key: _config_item(config, key) for key in keys}

@@ -26,12 +26,15 @@ def is_waiting(generator: Any) -> bool:
 
 
 def position_of(generator: Any) -> list[Any]:
-    """Return a list of the values that show how far a suspended generator has come.
+    """Return the counters and iterators that show how far a suspended generator has come.
 
-    These are its integer variables that it changes with ``+=``, and the list, tuple, range and
-    ``itertools.count`` iterators that it holds.  Generators, ``enumerate`` and ``islice`` objects
-    inside it are searched too.  Its other variables may be random, and say nothing about where it
-    is.
+    The list has:
+
+    - the values of the generator's int variables that it changes with ``+=``;
+    - the list, tuple, range and ``itertools.count`` iterators that the generator holds.
+
+    Nested generators, ``enumerate`` and ``islice`` are searched too.  Other variables are left out,
+    because they may hold random values that say nothing about the position.
     """
     position: list[Any] = []
     walk = Walk([generator], _BUDGET, identify=None)

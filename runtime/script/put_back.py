@@ -1,9 +1,11 @@
-"""Puts saved contents back into the objects that the script already refers to.
+"""Restores saved contents in place, into the objects that the script already refers to.
 
-After ``losses = session.state.setdefault("losses", [])`` a new process gets the restored list.  A
-process that rolls back in place still has the old one, which therefore has to stay in the state.
+Take ``losses = session.state.setdefault("losses", [])``.  After a restart that line runs again and
+gets the restored list.  After a rollback in the same process it does not, so ``losses`` is still
+the old list.  The restore must therefore overwrite that list, and not replace it.
 
-A *record* here is a namespace, or a dataclass that a snapshot can hold.
+A *record* here is a ``SimpleNamespace``, an ``argparse.Namespace``, or a dataclass that ftrain can
+save.
 """
 
 from __future__ import annotations
@@ -55,9 +57,9 @@ def put_back(live: Any, contents: Any) -> None:
 
 
 def remember(value: Any, undo: ExitStack) -> None:
-    """Copy the contents of ``value`` and of all objects nested in it, so that they can be restored.
+    """Back up ``value`` and all objects nested in it, so that changes to them can be undone.
 
-    Closing ``undo`` writes the copies back into the same objects.
+    It adds callbacks to ``undo``.  Closing ``undo`` writes the backups into the same objects.
     """
     if isinstance(value, torch.Tensor):
         undo.callback(_put_back_if_changed, value, value.detach().clone())
@@ -68,13 +70,13 @@ def remember(value: Any, undo: ExitStack) -> None:
 
 
 class HeldValue:
-    """Remembers which objects make up a value, so that a restore can overwrite them in place.
+    """Remembers which objects ``value`` consists of, so that a restore can overwrite them.
 
-    These objects are called *held*: the script may have references to them, for example from before
-    the training loop.  With ``deep=False``, only ``value`` itself is held, and nothing inside it.
+    The script may keep references to these objects, for example from before the training loop.
+    With ``deep=False``, only ``value`` itself is remembered, and nothing inside it.
 
-    Objects that are stored in the value later are replaced and never overwritten, because they may
-    share memory with a batch or a parameter.
+    A restore replaces any object that was put into ``value`` later.  Overwriting it is not safe,
+    because it may share memory with a batch or a parameter.
     """
 
     def __init__(self, value: Any, *, deep: bool = True) -> None:
@@ -83,11 +85,13 @@ class HeldValue:
         self._children = {key: HeldValue(child) for key, child in held.items()}
 
     def refill(self, live: Any, saved: Any) -> Any:
-        """Write the contents of ``saved`` into ``live`` if possible, and return the object to use.
+        """Overwrite the object ``live`` with ``saved`` if possible; return the object to use.
 
-        The result is ``live`` if that is the held object, is mutable, and has the type of ``saved``
-        (for a NumPy array, also its shape).  A held tuple is rebuilt from its refilled items.  In
-        all other cases the result is ``saved``.
+        - If ``live`` is the object that this ``HeldValue`` was created with, and has the type of
+          ``saved``, it is overwritten in place and returned.  Its items are restored likewise.
+        - If that object is a tuple, a new tuple of its restored items is returned.
+        - Otherwise ``saved`` is returned.  That includes a ``live`` that is immutable, or is a
+          NumPy array of another shape.
         """
         if live is not self._value or type(live) is not type(saved):
             return saved
@@ -105,10 +109,11 @@ class HeldValue:
         return live
 
     def merged(self, live: dict[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
-        """Return a dict like ``saved`` that reuses the held objects among the values of ``live``.
+        """Return a dict with the contents of ``saved``, reusing the script's objects where it can.
 
-        Both dicts have the children of this value by key.  Each reused object is overwritten in
-        place with the contents of its saved counterpart, by :meth:`refill`.
+        ``live`` has a container's current items by key, and ``saved`` has its saved items.  A live
+        item that was already there when this ``HeldValue`` was created is overwritten in place, if
+        possible, and goes into the result.  For all other keys, the result has the saved item.
         """
         return {
             key: self._children[key].refill(live[key], value)
@@ -124,7 +129,10 @@ def _is_record(kind: type) -> bool:
 
 
 def _is_mutable(value: Any) -> bool:
-    """Whether :func:`put_back` can write to the value."""
+    """Whether :func:`put_back` can overwrite the value in place.
+
+    It can for a mutable container, record, tensor, writable array or random number generator.
+    """
     if isinstance(value, np.ndarray):
         return value.flags.writeable
     kinds = (dict, set, list, deque, bytearray, torch.Tensor, *_GENERATORS)

@@ -30,7 +30,7 @@ _files: dict[str, tuple[list[str], File]] = {}
 
 
 def parse(text: str | bytes) -> ast.Module:
-    """The syntax tree of a file's text.
+    """Return the syntax tree of a file's text.  Callers share the tree, so don't change it.
 
     Raises:
         SyntaxError, ValueError: the text is not Python.
@@ -61,25 +61,34 @@ def lines_of(path: str, module: Mapping[str, Any] | None = None) -> list[str]:
 
 
 def text_of(path: str, module: Mapping[str, Any] | None = None) -> str:
-    """Return a file's text, or "" if it can't be read.  ``module`` is as in :func:`lines_of`."""
+    """Return a file's text, or "" if it can't be read.
+
+    If ``module`` has the globals of the file's module, a file inside a zip archive is found too.
+    """
     return "".join(lines_of(path, module))
 
 
 def tree_of_module(module: Mapping[str, Any]) -> ast.Module:
-    """The syntax tree of the module with these globals; empty if there is no source."""
+    """Return the syntax tree of a module's file.  ``module`` has that module's globals.
+
+    The tree is empty if the file can't be read or is not valid Python.
+    """
     return _parse_or_empty(text_of(str(module.get("__file__")), module))
 
 
 def tree_of_frame(frame: FrameType) -> ast.Module:
-    """The syntax tree of the file that the frame runs; empty if there is no source."""
+    """Return the syntax tree of the file that the frame runs.
+
+    The tree is empty if the file can't be read or is not valid Python.
+    """
     return _parse_or_empty(text_of(frame.f_code.co_filename, frame.f_globals))
 
 
 def file_of(path: str) -> File:
-    """Return the parsed and indexed :class:`File` for ``path``; an empty one if it has no source.
+    """Return a :class:`File`: the syntax tree of ``path``, with an index of its names.
 
-    The result is cached until :func:`forget_files` is called, or ``linecache`` reads the file
-    again.
+    The tree is empty if the file can't be read or is not valid Python.  The result is cached until
+    :func:`forget_files` is called, or ``linecache`` reads the file again.
     """
     lines = lines_of(path)
     # linecache returns the same list until it reads the file again.
@@ -174,10 +183,10 @@ class File:
         return self._scopes[node]
 
     def home_of(self, name: str, scope: ast.AST) -> ast.AST:
-        """Return the node of the scope that defines the variable ``name``, as seen from ``scope``.
+        """Return the scope that the variable ``name`` belongs to, when it is used inside ``scope``.
 
-        This is ``scope`` itself if it binds the name, and otherwise an enclosing scope or the
-        module.
+        A scope is the node of a function, class, comprehension or module.  The result is ``scope``
+        for a local variable, else the nearest enclosing scope that binds the name, else the module.
         """
         if (name, scope) not in self._homes:
             self._homes[name, scope] = self._find_home(name, scope)

@@ -68,7 +68,7 @@ def assigned_variables(roots: Iterable[ast.AST]) -> set[str]:
 
 
 def last_name(node: ast.AST | None) -> str:
-    """The name of a variable, or the last name of ``a.b.c``; "" for other nodes."""
+    """Return "x" for the node of ``x``, "c" for that of ``a.b.c``, and "" for any other node."""
     return node.id if isinstance(node, ast.Name) else str(getattr(node, "attr", ""))
 
 

@@ -21,8 +21,8 @@ _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 def temporaries(frame: FrameType) -> set[str]:
     """Returns the names of the temporaries of the ``for`` loop that ``frame`` is executing.
 
-    The frame must be waiting for the loop's next item.  The result includes the loop's own
-    variables.  It is empty if no such loop is found, as when the source is not available.
+    They include the loop's targets, such as ``batch`` in ``for batch in ...``.  The set is empty if
+    the frame is not fetching a loop's next item, or if its source is not available.
     """
     tree = tree_of_frame(frame)
     loop = advancing_loop(frame, tree)

@@ -1,14 +1,15 @@
-"""``Walk``: the traversal of the script's objects.
+"""Defines ``Walk``, which visits the script's nested objects within the limits of a ``Budget``.
 
-An object's children are its ``items`` and its ``attributes`` (``objects.py``), and for a function
-or a class its ``parts_of_code`` (``functions.py``).  The caller chooses which of them to follow::
+The caller chooses which children of each object to follow.  It gets them from ``items`` and
+``attributes`` (``objects.py``), or for a function or class from ``parts_of_code``
+(``functions.py``)::
 
     walk = Walk([root], Budget(depth=4))
     for value in walk:
         walk.add(attributes(value).values())
 
-An encoder, which builds a value's result from those of its children, is a recursive function
-instead.  It uses the same children and the same :class:`Budget`.
+Code that computes an object's result from its children's results uses recursion instead of a
+``Walk``, with the same children and the same ``Budget``.
 """
 
 from __future__ import annotations
@@ -29,14 +30,17 @@ def id_of_value(node: tuple[str, Any]) -> int:
 
 
 class Walk(Generic[_Node]):
-    """Yields the roots and all nodes that the caller adds meanwhile, breadth first by default.
+    """Iterates over ``roots``, and over the children that the caller passes to :meth:`add`.
+
+    A *node* is whatever the caller adds: an object, or for example a (name, object) pair.
 
     Args:
-        budget: the walk applies its ``depth``, ``level_width`` and ``visits``.
+        budget: limits the depth (``depth``), the nodes at each depth (``level_width``) and the
+            nodes in all (``visits``).
         identify: returns the id of a node's object, so that each object is visited only once.
             With None, an object is visited as often as it is added.
         seen: the ids of objects that are not to be visited.  The walk adds to this set.
-        depth_first: visit a node's children before its siblings.
+        depth_first: visit a node's children before its siblings.  The default is breadth first.
     """
 
     def __init__(
@@ -81,7 +85,7 @@ class Walk(Generic[_Node]):
     def add(self, children: Iterable[_Node]) -> None:
         """Queues ``children`` to be visited, one level below the node that was yielded last.
 
-        Children beyond the budget's ``depth`` or ``level_width`` are not taken from the iterable.
+        Children are dropped if that level is too deep for the budget, or has too many nodes.
         """
         depth = self.depth + 1
         if depth > self._left.depth:

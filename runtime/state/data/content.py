@@ -47,17 +47,17 @@ _UNFOUND = "the files that the dataset names, which were not found here"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Content:
-    """A digest of datasets, and what it does not cover."""
+    """The hash of the datasets' content, and a text for the user about what was not hashed."""
 
     digest: str  # empty if nothing can be relied on
     uncompared: str  # completes "not compared: ..."; empty if the digest covers everything
 
 
 def digest_content(datasets: Sequence[Any], budget_s: float = 3.0) -> Content:
-    """Returns the digest of the content of ``datasets``.  It never raises.
+    """Hashes the content of ``datasets``, and returns the result.  It never raises.
 
-    If reading fails or takes over ``budget_s`` seconds, the digest is "" and ``uncompared`` says
-    why.
+    The result's ``digest`` is "" if reading fails, takes over ``budget_s`` seconds, or meets too
+    large a table or folder.  Its ``uncompared`` tells the user what was not hashed.
     """
     reader = _Reader(budget_s)
     try:
@@ -72,8 +72,9 @@ def digest_content(datasets: Sequence[Any], budget_s: float = 3.0) -> Content:
 
 
 class _NoDigestError(Exception):
-    """Abandons the digest, because a partial one would depend on the machine or the storage layout.
+    """Raised to give up hashing altogether, for example when time runs out.
 
+    A digest of only the part read so far would depend on the machine or on how the data is stored.
     The message tells the user what was not compared.
     """
 
@@ -120,7 +121,10 @@ class _Reader:
             self._ancestors.pop()
 
     def finish(self) -> Content:
-        """Hashes the collected files, unless they exceed the limits, and returns the result."""
+        """Hashes the files that the datasets name, and returns the final digest.
+
+        If the files are too many or too large in total, the contents of all of them are left out.
+        """
         size = sum(self._sizes.values())
         if len(self._sizes) > _FILES_MAX:
             self._leave_out(f"the dataset's files (more than {_FILES_MAX:,})")
@@ -147,10 +151,10 @@ class _Reader:
         self._uncompared[what] = None
 
     def _afford(self, *, values: int = 0, size: int = 0) -> bool:
-        """Charges ``values`` Python objects and ``size`` bytes to the limits, and returns True.
+        """Returns whether ``values`` more Python objects and ``size`` more bytes may be hashed.
 
-        If either does not fit, it charges nothing, notes the content as left out, and returns
-        False.
+        If so, it subtracts them from the remaining limits.  If not, it notes that content is left
+        out.
         """
         if values > self._values_left:
             self._leave_out("the dataset's Python objects (too many)")
@@ -281,11 +285,11 @@ class _Reader:
             self._leave_out(f"what the dataset's {library}.{kind.__name__} holds")
 
     def _fields(self, attributes: dict[str, Any], *, is_record: bool) -> None:
-        """Hashes an object's attributes, except those that look like settings, caches or tools.
+        """Hashes those of an object's ``attributes`` that seem to be data.
 
-        ``is_record`` says that the object is plain data, such as one sample.  All its attributes
-        then count as content, and only those named like a path get the checks of
-        :meth:`_text_field`.
+        For a dataset, it skips caches, tokenizers, transforms, most of a configuration object, and
+        attributes that describe the process.  ``is_record`` is True for an object inside a dataset,
+        such as one sample.  Then only strings that are named like a path may be skipped.
         """
         if issubclass(type(attributes.get("data")), np.ndarray | torch.Tensor):
             attributes.pop("root", None)  # torchvision's download folder, which datasets share
@@ -314,11 +318,14 @@ class _Reader:
                 self.add(value, name)
 
     def _text_field(self, name: str, value: Any) -> None:
-        """Hashes a string or path attribute, unless it seems to name a log, an output or a URL.
+        """Hashes the string or path in the attribute ``name``, and any data files that it names.
 
-        Attributes that describe the process, and paths that don't look like data, are skipped too.
-        Only the attribute's name and text decide this.  The file system does not, because the run
-        itself may create the file that the attribute names.
+        It skips a value that seems to be a log, an output, a URL, a path to something other than
+        data, or a fact about the process.  If the value may still name data, it is noted as left
+        out.
+
+        Only the name and the text decide this.  Whether the file exists must not, because the run
+        itself may create it.
         """
         is_string = issubclass(type(value), str)
         text = str.__str__(value) if is_string else PurePath.__str__(value)
@@ -364,9 +371,9 @@ class _Reader:
             self._array(np.asarray(value), name)
 
     def _settings(self, settings: Any) -> None:
-        """Hashes the entries of a configuration object that name data, such as a data path.
+        """Hashes the entries of a dataset's configuration object that name data, such as a path.
 
-        The other entries are skipped, because the comparison of the program covers them.
+        Other entries are skipped, because ftrain compares them with the rest of the program.
         """
         is_dict = issubclass(type(settings), dict)
         entries = dict(dict.items(settings)) if is_dict else _attributes(settings)
@@ -376,9 +383,10 @@ class _Reader:
                 self._text_field(name, value)
 
     def _table(self, table: Any, indices: Any) -> None:
-        """Hashes an Arrow table's rows, or those that ``indices`` selects if it is not None.
+        """Hashes an Arrow table's rows, and queues any files that its columns name for hashing.
 
-        Raises ``_NoDigestError`` if the tables exceed the size limit.
+        ``indices`` selects and orders the rows; None means all.  Raises ``_NoDigestError`` if time
+        runs out, or if all tables so far together exceed the size limit.
         """
         rows = len(table if indices is None else indices)
         self._sources += 1
@@ -422,10 +430,11 @@ class _Reader:
             self._put(text)
 
     def _path(self, path: str, name: str) -> None:
-        """Adds the file, folder or glob matches at ``path`` to the digest.
+        """Queues the file, folder or glob matches at ``path``, for :meth:`finish` to hash.
 
-        If nothing is found there, the text itself is hashed.  If that text looks like a path to
-        data, its files are also noted as left out.  ``name`` is the attribute that holds the path.
+        If nothing is found there, it hashes the text of ``path``.  If that looks like a path to
+        data, it also notes the missing files as left out.  ``name`` is the name of the attribute
+        that holds the path, or "".
         """
         self._check_time()
         place = os.path.expanduser(path) if path.startswith("~/") else path
@@ -452,10 +461,10 @@ class _Reader:
             self._sizes[path] = os.path.getsize(path)
 
     def _folder(self, path: str) -> None:
-        """Adds the files in the folder ``path`` and its subfolders to the digest.
+        """Queues the files in the folder ``path`` and its subfolders, for :meth:`finish` to hash.
 
-        A folder that is or contains the working directory is left out, and so are subfolders that
-        are named like output.
+        It leaves out the whole folder if the working directory is in it or equal to it.  It also
+        leaves out subfolders whose names suggest that a run writes to them.
         """
         if PurePath(os.getcwd()).is_relative_to(os.path.realpath(path)):
             self._leave_out(f"the files in {path}")
@@ -568,10 +577,10 @@ class _Columns:
 
 
 def _row_groups(table: Any, indices: Any, rows: int) -> Iterator[Any]:
-    """Yields the rows of ``table`` as smaller tables of at most ``rows`` rows each.
+    """Yields the rows of the Arrow ``table`` as smaller tables of at most ``rows`` rows each.
 
-    If ``indices`` is not None, it selects and orders the rows.  None is then also yielded while a
-    group is being gathered, so that the caller can check its deadline.
+    ``indices``, unless it is None, selects and orders the rows.  Gathering those can be slow, so
+    the generator then also yields None between tables, to let the caller check its deadline.
     """
     if indices is None:
         yield from (table.slice(start, rows) for start in range(0, len(table), rows))
@@ -664,7 +673,7 @@ def _may_be_path(text: str) -> bool:
 
 
 def _encoded(numbers: Any) -> bytes:
-    """A number, or a list of them."""
+    """Returns the bytes to hash for a number or a list of numbers."""
     try:
         return msgspec.msgpack.encode(numbers)
     except (OverflowError, TypeError):  # a huge integer, or a complex number

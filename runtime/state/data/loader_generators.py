@@ -1,4 +1,7 @@
-"""Seeds the generators of a map-style DataLoader and its samplers anew for each epoch."""
+"""Seeds the random number generators of a map-style DataLoader and its samplers for each epoch.
+
+An epoch's shuffle then follows from the seeds and the epoch's number, and not from earlier epochs.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,11 @@ class LoaderGenerators:
         self.seeds = self.set_up_seeds
 
     def seed_epoch(self, seed: int, epoch: int) -> None:
-        """Gives the loader and each sampler a new generator that is seeded for ``epoch``.
+        """Gives the loader and each sampler a new ``torch.Generator`` that is seeded for ``epoch``.
 
-        A sampler that had its own generator derives the new seed from that generator's seed.  The
-        loader and the other samplers derive it from ``seed`` and the loader's original seed.
+        - If the script gave a sampler a generator, the new seed comes from that generator's seed.
+        - For the loader and all other samplers, it comes from the argument ``seed``, mixed with
+          the seed of the generator that the script gave the loader, if any.
         """
         loader_seeds = [seed, self.seeds[0] or 0]
         for (owner, _), own_seed in zip(self._originals, self.seeds, strict=True):
@@ -51,6 +55,6 @@ class LoaderGenerators:
             owner.generator = torch.Generator().manual_seed(epoch_seed)
 
     def put_back(self) -> None:
-        """Gives the loader and its samplers the script's own generators again."""
+        """Resets the ``generator`` of the loader and of each sampler to what the script had set."""
         for owner, generator in self._originals:
             owner.generator = generator

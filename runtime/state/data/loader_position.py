@@ -1,10 +1,12 @@
 """Tracks and restores the position in a map-style DataLoader: its epoch and consumed batches.
 
-A resume replays only the loader's sampler, so no skipped sample is loaded.  The sampler's order is
-*known* if ftrain can compute it, as for torch's sequential and distributed samplers, and its random
-sampler without replacement.  Replica groups can then share one epoch, which is *dealt* (sharded)
-over them.  If they don't all train in every step, a *turn* says which samples a group gets in a
-step, if any.
+To *draw* is to take the next batch.  A resume replays only the loader's sampler, so no skipped
+sample is loaded.
+
+The sampler's order is *known* if ftrain can compute it, as for torch's sequential and distributed
+samplers, and its random sampler without replacement.  An epoch in a known order can be *dealt*:
+sharded over the replica groups, so that each group gets different samples.  If the groups don't all
+train in every step, a *turn* says which samples a group gets in one draw, if any.
 """
 
 from __future__ import annotations
@@ -35,11 +37,14 @@ from ftrain.runtime.state.random_state import mix
 
 
 def follows_its_sampler(data: Any) -> bool:
-    """Returns whether ``data`` is a map-style loader that can be resumed from its sampler alone.
+    """Returns whether ``data`` is a map-style DataLoader that can be resumed from its sampler.
 
-    It is False for a subclass that yields the batches itself, and for a loader with its own
-    ``state_dict``.  torchdata's loader does qualify, unless it has a loaded state pending or a
-    stateful dataset in workers.
+    A DataLoader does not qualify if:
+
+    - its ``__iter__`` is a generator, which may drop, merge or prefetch batches;
+    - it has a ``state_dict`` other than torchdata's;
+    - it is torchdata's, and has a loaded state that it has not applied yet, or has both workers and
+      a dataset with a ``state_dict``.
     """
     if not isinstance(data, DataLoader) or isinstance(data.dataset, IterableDataset):
         return False
@@ -91,7 +96,8 @@ class LoaderPosition(DataPosition):
     def next_in_epoch(self) -> Any:
         """Returns the next batch of the epoch, and raises StopIteration at the epoch's end.
 
-        In a turn that this replica group skips, it advances the position and returns None.
+        If the replica groups draw by turns and this group sits out the step, it returns None.  The
+        position still advances, to stay equal to that of the other groups.
         """
         turns = self._turns
         if turns is None:
@@ -123,7 +129,8 @@ class LoaderPosition(DataPosition):
     def next_epoch(self) -> None:
         """Goes to the start of the next epoch, and skips what is left of this one.
 
-        If the epoch was sharded over replica groups, its final state is not kept for a replay.
+        The ending epoch's state is normally kept, so that a restart can replay that epoch.  An
+        epoch that is sharded over replica groups needs no replay, so its state is dropped.
         """
         super().next_epoch()
         # An epoch that is sharded over replica groups follows from the seeds alone.
@@ -136,9 +143,10 @@ class LoaderPosition(DataPosition):
         return True
 
     def pass_failed_batch(self) -> bool:
-        """Counts the batch whose loading has just raised as consumed, and returns True.
+        """Skips the batch whose loading has just raised an error, and returns whether it could.
 
-        Returns False, and counts nothing, if there is no iterator or the sampler itself raised.
+        The batch then counts as consumed.  It can't be skipped if the loader has no iterator, or if
+        the sampler itself raised.
         """
         if self._iterator is None or self.index not in self._sampler.digests:
             return False
@@ -152,9 +160,9 @@ class LoaderPosition(DataPosition):
         return batch
 
     def _note_order(self) -> None:
-        """Stores the sampler's order in the stretch, if this is the epoch's first batch.
+        """At the epoch's first batch, records the sampler's order of samples, to be saved later.
 
-        torch's samplers decide their order only at the first draw.
+        It can't be recorded earlier, because torch's samplers shuffle only at the first draw.
         """
         if not self.index and self._sampler.drawn_order is not None:
             resharder = self.resharder
@@ -163,9 +171,10 @@ class LoaderPosition(DataPosition):
     # ---- how far the epoch has come, and what kind of data it is
 
     def ledger(self) -> dict[str, Any]:
-        """Returns the epoch and index of the newest batch, and a digest of its sample indices.
+        """Returns a dict with the ``epoch``, ``index`` and ``digest`` of the newest batch.
 
-        The digest is returned only once.  It is "" afterwards, or if this rank drew no batch.
+        ``digest`` is a hash of the batch's sample indices.  It is "" in a second call for the same
+        batch, or if this rank did not draw that batch.
         """
         ledger = super().ledger()
         ledger["digest"] = self._sampler.digests.pop(self.index - 1, "")
@@ -182,10 +191,11 @@ class LoaderPosition(DataPosition):
         return self._sampler.batch_size * min(self.resharder.group_shards, self._world_size)
 
     def global_batch(self, groups: int) -> int:
-        """Returns the batch size times the number of data-parallel shards.
+        """Returns the global batch size: the loader's batch size times the data-parallel size.
 
-        That number is a DistributedSampler's ``num_replicas`` if it is above 1, and else
-        ``groups``.  It is capped at the world size.
+        The data-parallel size is a DistributedSampler's ``num_replicas``, if that is above 1.
+        Otherwise it is ``groups``, the caller's count of data-parallel ranks.  It is capped at the
+        world size.
         """
         shards = self._sampler.seat[0] if self._sampler.seat else 1
         return self._sampler.batch_size * min(shards if shards > 1 else groups, self._world_size)
@@ -198,14 +208,18 @@ class LoaderPosition(DataPosition):
     # ---- saving and loading
 
     def state(self) -> dict[str, Any]:
-        """Returns the position at this step boundary, with the seeds of the script's generators."""
+        """Returns the position to save at this step boundary, such as the epoch and batch index.
+
+        It includes the seeds of the generators that the script gave the loader and its samplers.
+        """
         return {**super().state(), "user_seeds": self._generators.seeds}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Goes to the saved position ``state``, and reshards its epoch if the layout has changed.
+        """Goes to the saved position ``state``, so that the next draw continues from there.
 
-        If the same rank saved it at the same world size, later epochs use the saved seeds of the
-        loader's and samplers' generators.
+        If the number of ranks or the batch size has changed, the rest of the epoch is resharded.
+        If this same rank saved ``state`` at this world size, the seeds of the loader's and the
+        samplers' generators are restored too.
         """
         seeds = state.get("user_seeds", ())
         if len(seeds) == len(self._generators.seeds) and state.get("place") == self._place:
@@ -213,11 +227,15 @@ class LoaderPosition(DataPosition):
         super().load(state)
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """Gives the loaded generators that ``seeds`` names their new seeds, after a resize.
+        """Reseeds the data's random number generators after a restore on another number of ranks.
 
-        The loader and its samplers go back to the seeds that the script set in this process.  If
-        this rank shuffles for itself with a RandomSampler, the loaded epoch's order follows the new
-        seed too.
+        Call it after :meth:`load` and before the next draw.  ``seeds`` has the new seeds, by the
+        generators' names in the saved state.  There are two more effects:
+
+        - The base seeds of the loader and its samplers become those that the script set in this
+          process, instead of the saved ones.
+        - If this rank shuffles by itself with a RandomSampler whose generator gets a new seed, the
+          current epoch's order is shuffled anew with that seed.
         """
         super().regroup(seeds)
         self._generators.seeds = self._generators.set_up_seeds
@@ -292,9 +310,11 @@ class LoaderPosition(DataPosition):
             return self._iterate(lambda: replayed_entries)
 
     def _repeat_old_start(self, saved: dict[str, Any]) -> None:
-        """Repeats the unused shuffle that ftrain 0.1.0 drew when it started the loader's workers.
+        """Reproduces the sample order of an epoch that ftrain 0.1.0 began and saved in ``saved``.
 
-        If the saved order is that shuffle, the stretch gets the next one, which 0.1.0 trained on.
+        When 0.1.0 started the loader's workers, it shuffled once and discarded the result, so this
+        does the same.  If the saved order is that discarded shuffle, it is replaced by the next
+        one, which 0.1.0 really trained on.
         """
         resharder = self.resharder
         stretch = resharder.stretch
@@ -302,7 +322,11 @@ class LoaderPosition(DataPosition):
             resharder.stretch = replace(stretch, order=resharder.fresh(self.epoch).order)
 
     def _iterate(self, entries: Callable[[], Iterator[Any]]) -> Iterator[Any]:
-        """Returns an iterator of the loader that takes its sample indices from ``entries()``."""
+        """Returns ``iter(loader)``, with the sample indices coming from ``entries()``.
+
+        ``entries()`` takes the place of the script's sampler, and yields the indices of each batch.
+        Raises SessionError if the loader's ``__iter__`` does not start its sampler.
+        """
         loader = self.loader
         sampler = self._sampler
         turns = self._turns
@@ -341,34 +365,40 @@ class LoaderPosition(DataPosition):
     # ---- replica groups
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
-        """Sets this rank's replica group, and whether epochs may be sharded over the groups.
+        """Records that this rank is in replica group number ``group``.
 
-        They may if ``shard`` is True and the script's sampler does not already shard over them.
+        ``shard`` says whether ftrain may shard epochs over the groups.  It never does if the
+        script's DistributedSampler already spans more ranks than one group has.
         """
         self._replica_group = group
         # A DistributedSampler for more ranks than the group has shards over the groups itself.
         self._may_deal = shard and self.resharder.group_shards <= self._world_size
 
     def _group_seed(self) -> int:
-        """Returns the position's seed, made different for each replica group."""
+        """Returns the data's seed for this replica group: ``self.seed`` mixed with its number.
+
+        It is ``self.seed`` itself in group 0, without groups, and in an epoch that ftrain 0.1.0
+        began.
+        """
         if self._replica_group and not self._old_epoch:
             return mix(self.seed, self._replica_group)
         return self.seed
 
     @property
     def shard(self) -> int:
-        """The data shard that this rank reads within its replica group.
+        """The index of the data shard that this rank reads within its replica group.
 
-        It is the sampler's own rank if the sampler's order is known, and else this process's rank.
+        If the sampler's order is known, it is the sampler's ``rank``, or 0 if the sampler does not
+        shard.  Otherwise it is this process's rank.
         """
         return self.resharder.group_shard
 
     @property
     def dealt(self) -> bool:
-        """Whether epochs are sharded over the replica groups.
+        """Whether epochs may be sharded over the replica groups.
 
-        That needs a sampler whose order is known, and :meth:`join_group` must not have ruled it
-        out.
+        It is False if the sampler's order is not known, if :meth:`join_group` got ``shard=False``,
+        or if the script's sampler already shards over the groups.
         """
         return self._sampler.seat is not None and self._may_deal
 
@@ -392,8 +422,9 @@ class LoaderPosition(DataPosition):
     def deal(self, groups: int, group: int, quota: int) -> None:
         """Shards the rest of the epoch over ``groups`` replica groups; this one is ``group``.
 
-        ``quota`` is the number of batches that all groups take together in a round, in which each
-        may draw more than once.  Nothing changes unless :attr:`dealt` is True.
+        The batches are handed out ``quota`` at a time, counted over all groups.  For example, with
+        2 groups and a ``quota`` of 6, each group draws 3 of every 6 batches.  It does nothing if
+        epochs can't be sharded over the groups (:attr:`dealt`).
         """
         shards = self.resharder.group_shards
         self._reseat((groups * shards, group * shards + self.resharder.group_shard, quota * shards))
@@ -401,19 +432,23 @@ class LoaderPosition(DataPosition):
     def deal_samples(self, batches: Sequence[int], group: int) -> None:
         """Shards the rest of the epoch over replica groups whose batch sizes may differ.
 
-        ``batches`` has each group's samples per draw, and ``group`` is this group's index in it.
-        Nothing changes unless :attr:`dealt` is True.
+        ``batches[i]`` is the number of samples that group ``i`` takes in one draw, and ``group`` is
+        this group's index.  It does nothing if epochs can't be sharded over the groups
+        (:attr:`dealt`).
         """
         first_sample = sum(batches[:group]) + self.resharder.group_shard * self._sampler.batch_size
         self._reseat((sum(batches), first_sample, sum(batches)), by_sample=True)
 
     def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
-        """Reshards the rest of the epoch for ``seat``, and has the next draw create a new iterator.
+        """Reshards the rest of the epoch over the replica groups, from the next draw on.
 
-        ``seat`` is the number of shards in all replica groups, this rank's shard, and the batches
-        that all shards take in a round.  With ``by_sample``, all three count samples.  Nothing
-        happens if ``seat`` is unchanged, if the groups draw by turns, or if the epoch can't be
-        sharded over them.
+        ``seat`` is ``(shards, shard, quota)``: the number of data shards in all groups, the index
+        of this rank's shard, and how many batches are handed out at a time to all shards together.
+        With ``by_sample``, it is the samples in one draw of all groups, the offset of this rank's
+        samples among them, and that total again.
+
+        It does nothing if ``seat`` is unchanged, if the groups draw by turns, or if the epoch can't
+        be sharded over them.
         """
         if seat == self.resharder.seat or self._turns or not self.dealt:
             return
@@ -423,10 +458,11 @@ class LoaderPosition(DataPosition):
         self._iterator = None
 
     def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
-        """Makes this replica group draw by turns from now on.  Call :meth:`deal_samples` first.
+        """Makes this replica group draw by turns from now on, so that groups can sit out steps.
 
-        ``upcoming()`` yields the current turn and then the expected ones.  Only the first call has
-        an effect, and only if :attr:`dealt` is True.
+        ``upcoming()`` yields the current turn, and then the expected ones for prefetching.  Call
+        :meth:`deal_samples` first.  It does nothing if turns are already in use, or if epochs can't
+        be sharded over the groups (:attr:`dealt`).
         """
         if self.dealt and self._turns is None:
             size = self._sampler.batch_size
@@ -448,24 +484,25 @@ class LoaderPosition(DataPosition):
         return requeued
 
     def order_seed(self) -> int:
-        """Returns a shuffle seed for :meth:`share_order`, taken from the script's own seeds.
+        """Returns a seed that all replica groups could shuffle with (see :meth:`share_order`).
 
-        It is the first that exists of the innermost sampler's ``seed``, the seeds of the samplers'
-        and the loader's generators, and the position's seed.
+        It is the first of these that exists: the sampler's ``seed`` attribute, the seed of a
+        sampler's generator, the seed of the loader's generator, and ``self.seed``.
         """
         sampler_seed = getattr(self._sampler.chain[-1], "seed", None)
         seeds = [sampler_seed, *reversed(self._generators.seeds)]
         return next((seed for seed in seeds if isinstance(seed, int)), self.seed) % 2**63
 
     def share_order(self, seed: int) -> None:
-        """Makes a shuffling sampler's epochs use the order of a DistributedSampler with ``seed``.
+        """Makes the loader shuffle each epoch as ``DistributedSampler(seed=seed)`` would.
 
-        All replica groups then agree on the order.  It has no effect unless :attr:`dealt` is True.
+        Replica groups that pass the same ``seed`` then agree on the order of the samples.  It has
+        no effect if the sampler does not shuffle, or if epochs can't be sharded over the groups.
         """
         self.resharder.order_seed = seed if self.dealt else None
 
     def order_terms(self) -> dict[str, object]:
-        """Returns the settings that must match in all replica groups for :meth:`share_order`.
+        """Returns the settings that all replica groups must share to use one order of samples.
 
         These are the number of samples, ``shuffle`` and ``drop_last``, each keyed by a description
         for the user.  The result is {} if epochs are not sharded over the groups.
