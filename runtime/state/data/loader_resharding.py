@@ -1,8 +1,10 @@
 """Reshards the epoch of a map-style DataLoader, after a resize or over replica groups.
 
-``resharding.py`` has the base class.  The *layout* of an epoch is its number of ranks and its batch
-size.  The sampler's order is *known* if ftrain can compute it, as for torch's sequential and
-distributed samplers, and its random sampler without replacement.
+To *reshard* an epoch is to divide its unread samples among the ranks anew.  ``resharding.py`` has
+the base class.  A ``Stretch`` describes the epoch since its last resharding: the number of ranks,
+the batch size and the sample order.  An ``index`` is the number of batches that each rank has
+consumed in the epoch.  The sampler's order is *known* if ftrain can compute it, as for torch's
+sequential and distributed samplers, and its random sampler without replacement.
 """
 
 from __future__ import annotations
@@ -58,7 +60,11 @@ class LoaderResharder(Resharder):
         self.order_seed: int | None = None
 
     def fresh(self, epoch: int) -> Stretch:
-        """Returns the stretch of a whole epoch, in the order that the sampler would draw now."""
+        """Returns a ``Stretch`` for all of ``epoch``, with the order that the sampler would yield.
+
+        If replica groups have agreed on an ``order_seed``, a known shuffle is seeded with
+        ``order_seed + epoch`` instead.
+        """
         fresh = self.sampler.fresh()
         if self.order_seed is None or fresh.order is None or fresh.order.shuffle is None:
             return fresh
@@ -83,11 +89,17 @@ class LoaderResharder(Resharder):
     def reseat(
         self, seat: tuple[int, int, int], epoch: int, index: int, *, by_sample: bool
     ) -> None:
-        """Shards the rest of ``epoch``, from batch ``index`` on, over all replica groups.
+        """Divides the rest of ``epoch``, from batch ``index`` on, among all replica groups.
 
-        ``seat`` holds the number of shards in all replica groups, this rank's shard, and the number
-        of batches in a round.  A round is one or more draws by each shard, which together take that
-        many batches.  With ``by_sample``, all three count samples, because batch sizes may differ.
+        ``seat`` is ``(shards, shard, batches)``:
+
+        - ``shards``: the number of data-parallel shards in all groups together.
+        - ``shard``: the number of the shard that this rank reads.
+        - ``batches``: how many batches the shards take together in one round of draws.  If it
+          exceeds ``shards``, each shard draws several times in a round.
+
+        ``by_sample`` is for groups with different batch sizes.  ``seat`` then counts samples: it is
+        ``(samples in a round, offset of this rank's first sample, samples in a round)``.
         """
         consumed = self.consumed(index)
         self.seat = seat
@@ -98,11 +110,11 @@ class LoaderResharder(Resharder):
             self.stretch = self._reshard(Progress(self.stretch, epoch, index, consumed))
 
     def give_back(self, drawn: Sequence[tuple[int, int]], index: int) -> bool:
-        """Requeues batches that were not trained on, to be drawn again from batch ``index`` on.
+        """Requeues batches that were drawn but not trained on, and returns whether it could.
 
-        ``drawn`` has a pair for each batch: the replica group that drew it, and how many batches
-        ago (0 is the newest).  Returns False, and changes nothing, if the sampler's order is
-        unknown.
+        Their samples come next after the ``index`` consumed batches.  ``drawn`` has a pair
+        ``(replica group, age)`` for each batch, where age 0 is that group's newest batch.  If the
+        sampler's order is unknown, nothing changes and the result is False.
         """
         shards = self.group_shards
         by_shard = [
@@ -116,9 +128,10 @@ class LoaderResharder(Resharder):
 
     @property
     def shard_source(self) -> Any:
-        """The dataset, or a SubsetRandomSampler's indices, that the script may have split by rank.
+        """The collection that the script may have split by rank, as in ``data[rank::world_size]``.
 
-        It is None if the sampler itself shards the dataset over several ranks.
+        It is the loader's dataset, or the indices of its SubsetRandomSampler if it has one.  It is
+        None if a DistributedSampler already divides the dataset among several ranks.
         """
         sampler_shards = self.sampler.seat is not None and self.group_shards == self._group_ranks
         if sampler_shards and self._group_ranks > 1:
@@ -127,18 +140,20 @@ class LoaderResharder(Resharder):
         return source.indices if isinstance(source, SubsetRandomSampler) else self._data.dataset
 
     def has_local_order(self, layout: Stretch) -> bool:
-        """Returns whether this rank reads all of its :attr:`shard_source` in a known order.
+        """Returns whether this rank reads its whole dataset by itself, in a known order.
 
-        ``layout`` is the stretch of a whole epoch.
+        It is False if the sampler divides the samples among ranks.  With a SubsetRandomSampler, the
+        order is unknown.  ``layout`` describes the whole epoch, as :meth:`fresh` returns it.
         """
         if layout.order is None or layout.world != 1:
             return False
         return layout.order.length == length_of(self.shard_source)
 
     def can_reread(self, layout: Stretch) -> bool:
-        """Returns whether the order in the stretch ``layout`` is unknown, but can be drawn again.
+        """Returns whether the sampler's order is unknown, but can be found by iterating it again.
 
-        For that, each new iterator must begin at the epoch's start.
+        That requires that no sampler or dataset remembers how far it was read.  ``layout``
+        describes the whole epoch, as :meth:`fresh` returns it.  A known order gives False.
         """
         return layout.order is None and self._parts.can_reread()
 
@@ -147,10 +162,11 @@ class LoaderResharder(Resharder):
         return self._data if self.sampler.seat is None else None
 
     def reader(self, before: Stretch) -> Reader:
-        """Returns a ``Reader`` of this rank's sample indices in the epoch, which loads no samples.
+        """Returns a ``Reader`` that iterates this rank's sampler, without loading any samples.
 
-        It groups the indices into batches of the size in ``before``, the stretch before a resize.
-        If the sampler can only yield whole batches, the reader yields those.
+        After a resize, ``stream_turns.py`` uses it to rebuild the index lists of the old ranks'
+        last batches.  So the reader groups indices by the old batch size, ``before.batch``.  The
+        batches of a custom batch sampler are left as they are.
         """
         sampler = self.sampler
         source = sampler.source

@@ -27,11 +27,11 @@ from ftrain.runtime.state.data.sampling import Order, ResumableSampler, skipped
 
 @dataclass(frozen=True, slots=True)
 class OldEpoch:
-    """The rules of version 0.1.0 for the epoch that it began.
+    """An epoch that version 0.1.0 began, with the methods that continue it by 0.1.0's rules.
 
     Args:
-        uses_own_state: whether the position is the ``state_dict`` of the data.
-        random: the state of the global generators at the start of the epoch.
+        uses_own_state: whether the epoch is resumed from ``data.state_dict()``, without a replay.
+        random: the state of the global random generators at the start of the epoch.
     """
 
     uses_own_state: bool
@@ -39,30 +39,35 @@ class OldEpoch:
 
     @classmethod
     def of(cls, state: Mapping[str, Any], data: Any) -> OldEpoch | None:
-        """Returns an ``OldEpoch`` if the saved position ``state`` is inside one, and else None."""
+        """Returns an ``OldEpoch`` if the saved position ``state`` is in an old epoch, or else None.
+
+        ``data`` is the script's loader or iterable.
+        """
         if not _is_old(state):
             return None
         return cls(has_old_own_state(state, data), state.get("random"))
 
     def own_progress(self, data: Any) -> dict[str, Any]:
-        """Returns what to save for :meth:`resume_own_state`.
+        """Returns the entries to save for an old epoch that is resumed from ``data.state_dict()``.
 
-        The entries are ``data.state_dict()`` and the global generators' state at the epoch's start.
+        ``own`` is that state, and ``random`` is the global generators' state at the epoch's start.
         """
         return {"own": data.state_dict(), "random": self.random}
 
     def resume_own_state(self, data: Any, saved: Mapping[str, Any], index: int) -> Iterator[Any]:
-        """Loads the saved ``state_dict`` into ``data``, and returns an iterator at batch ``index``.
+        """Loads ``saved["own"]`` into ``data``, and returns an iterator at batch ``index``.
 
-        If the state was saved before ``index``, the batches in between are drawn and dropped.
+        ``saved`` is the saved data position.  If it is from an earlier batch than ``index``, the
+        batches in between are drawn and dropped.
         """
         data.load_state_dict(saved["own"])
         return skipped(iter(data), index - saved["at"])
 
     def set_epoch(self, sampler: ResumableSampler, epoch: int) -> None:
-        """Calls ``set_epoch`` on the script's samplers, outermost first.
+        """Calls ``set_epoch(epoch)`` on the script's samplers in ``sampler``, outermost first.
 
-        It does nothing if the data is resumed from its own ``state_dict``.
+        ``sampler`` is ftrain's wrapper around the loader's sampler.  Nothing is called if the epoch
+        is resumed from the data's ``state_dict``.
         """
         if self.uses_own_state:
             return
@@ -72,7 +77,11 @@ class OldEpoch:
 
 
 def has_old_own_state(state: Mapping[str, Any], data: Any) -> bool:
-    """Returns whether ``state`` is of an old epoch that is resumed from ``data.state_dict()``."""
+    """Returns whether ``data`` must be resumed from its ``state_dict`` alone, as in 0.1.0.
+
+    That is so if the saved position ``state`` is in an old epoch and holds such a ``state_dict``,
+    and ``data`` can load it.
+    """
     return "own" in state and _is_old(state) and has_state(data)
 
 
@@ -83,12 +92,15 @@ def draw_unused_order(
     saved: Mapping[str, Any],
     epoch: int,
 ) -> bool:
-    """Advances the sampler's generator by the extra shuffle that 0.1.0 made when workers started.
+    """Draws and discards one shuffle of the sampler, as 0.1.0 did when a loader started workers.
 
-    ``order`` is the epoch's sample order in the position ``saved``, or None if it is unknown.
-    Returns True if the discarded shuffle is that ``order``.  Training then used the sampler's next
-    shuffle, so the caller must replace ``order`` with it.  Returns False if ``order`` stays valid,
-    whether or not a shuffle was drawn.
+    The sampler's generator then stands where it did under 0.1.0.  ``saved`` is the saved position,
+    and ``order`` is the sample order recorded in it, or None if that is unknown.  Nothing is drawn
+    if the loader started no workers in ``epoch``.  With a recorded order, nothing is drawn either
+    if the epoch was resharded, or if the order is not from the seed of the sampler's generator.
+
+    Returns True if the discarded shuffle is ``order`` itself.  Training then used the next shuffle,
+    which the caller must put in place of ``order``.
     """
     started_workers = loader.num_workers and not (loader.persistent_workers and epoch)
     if not started_workers:

@@ -19,11 +19,16 @@ from ftrain.runtime.state.data.stream_positions import IteratorPosition, Statefu
 def open_data(
     data: Any, seed: int | None, rank_pid: int, *, rank: int = 0, world_size: int = 1
 ) -> DataPosition:
-    """Creates the ``DataPosition`` that suits ``data``, which is a loader, any iterable or None.
+    """Returns a new ``DataPosition``, which iterates ``data`` and counts its epochs and batches.
 
-    The position stands at the start of the data.  ``DataPosition`` explains the other arguments.
     Warns if resuming a loader over an ``IterableDataset`` would have to load all earlier batches
     again.  Raises SessionError if the data can't be iterated or resumed.
+
+    Args:
+        data: a loader, any iterable or None.  Its type decides which subclass is returned.
+        seed: seeds a loader's order and its workers.  None keeps plain PyTorch's order.
+        rank_pid: the rank's process id.  A loader's workers end when that process does.
+        rank, world_size: this rank's place in its replica group.
     """
     if data is not None and not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
         raise SessionError(

@@ -2,9 +2,10 @@
 
 The parts are the object given to ``Session(data=...)`` and the loaders, samplers, datasets and
 transforms nested in it.  Each is named by its attribute path, such as ``data.sampler``.  A part's
-*own generators* are the random number generators among its attributes.  A *cursor* is a saved state
-that says how far an iteration has come.  A part from a streaming library is saved through a
-``LibraryState`` (``libraries/``).
+*own generators* are the random number generators among its attributes.  The *global generators* are
+those of torch, NumPy and ``random``.  A *cursor* is a saved state that says how far an iteration
+has come.  A part from a streaming library, such as LitData, is saved through an adapter, its
+``LibraryState`` (``libraries/``).  *Encoded* values are serialized to bytes.
 """
 
 from __future__ import annotations
@@ -51,9 +52,10 @@ _ATTRIBUTE_BUDGET = Budget(items=100_000)
 class DataParts:
     """The parts of ``data`` by attribute path, with methods that save and restore their state.
 
-    If a part has a ``state_dict``, that is taken to cover the parts inside it, and theirs are not
-    called.  torchdata's loader is the exception, because its state is not used between epochs.
-    With ``root_state=False``, the ``state_dict`` of ``data`` itself is ignored.
+    A part's ``state_dict`` is assumed to include the parts inside it, so their ``state_dict``
+    methods are not called.  The parts inside torchdata's StatefulDataLoader are saved separately
+    all the same, because that loader's state is not used between epochs.  With
+    ``root_state=False``, the ``state_dict`` of ``data`` itself is ignored.
     """
 
     def __init__(self, data: Any, *, root_state: bool = True) -> None:
@@ -98,21 +100,25 @@ class DataParts:
         ]
 
     def ignore_loader_states(self) -> None:
-        """Neither save nor load the ``state_dict`` of any DataLoader."""
+        """Stops saving and loading the ``state_dict`` of the parts that are DataLoaders.
+
+        The samplers and datasets inside those loaders are saved directly instead.
+        """
         self._find_states({k for k, one in self.parts.items() if isinstance(one, DataLoader)})
 
     def own_states(self) -> list[str]:
-        """Returns the names of the parts that are saved through a ``state_dict`` of their own.
+        """Returns the attribute paths of the parts that are saved by calling their ``state_dict``.
 
-        Parts whose ``state_dict`` is torchdata's are omitted: a loader's only passes on its parts'
-        state.
+        It omits streaming libraries' parts, and torchdata's loader and samplers.  (That loader only
+        collects the states of the parts inside it.)
         """
         return [name for name, one in self.stateful.items() if not from_torchdata(one.state_dict)]
 
     def can_reread(self) -> bool:
-        """Whether each new iterator begins at the epoch's start, as far as the parts show.
+        """Returns whether iterating the data again would start from the beginning of the epoch.
 
-        It is False if a part is or holds an iterator, or has a ``state_dict`` that may be a cursor.
+        It is False if a part may remember how far it was read: the part is an iterator, holds one,
+        or has a ``state_dict`` that may be a cursor.
         """
         for name, part in self.parts.items():
             library = self.libraries.get(name)
@@ -124,10 +130,11 @@ class DataParts:
         return not self.own_states()
 
     def set_epoch(self, epoch: int, *, libraries: bool = True) -> None:
-        """Calls ``set_epoch`` on every part that has it.
+        """Calls ``set_epoch(epoch)`` on the parts that have that method, innermost first.
 
-        Inner parts come first, so that an epoch which a wrapper passes on takes precedence.  With
-        ``libraries=False``, the parts from streaming libraries are skipped.
+        So if a wrapper passes another number on to its inner part, that number wins.  The dataset
+        of a streaming library's own loader is skipped, because that loader sets its epoch.  With
+        ``libraries=False``, all parts from streaming libraries are skipped.
         """
         # A library's own loader counts the epochs of its dataset, and LitData's begins with 1.
         counted = {f"{k}.dataset" for k in self.libraries if isinstance(self.parts[k], DataLoader)}
@@ -139,9 +146,11 @@ class DataParts:
     def save(self, *, loaders: bool = True) -> dict[str, Encoded]:
         """Returns the encoded state that decides what a new iterator yields, for :meth:`restore`.
 
-        It holds the global and the parts' own generators, the ``state_dict`` results, and the
-        changed and the kept (``ftrain.keep``) attributes.  With ``loaders=False``, it omits the
-        states of DataLoaders and streaming libraries.
+        - ``random``: the states of the global generators and of the parts' own.
+        - ``states``: the parts' ``state_dict`` results.  With ``loaders=False``, DataLoaders and
+          streaming libraries are left out.
+        - ``attributes``: the counters and index lists that have changed in samplers and streams.
+        - ``kept``: the attributes that the script has marked with ``ftrain.keep``, if any.
         """
         generators, states = self.random(), self.states(loaders=False)
         for name in self.stateful_loaders if loaders else ():
@@ -153,7 +162,7 @@ class DataParts:
         return saved | {"kept": kept} if (kept := self.kept.save()) else saved
 
     def restore(self, saved: Mapping[str, Encoded]) -> None:
-        """Load what :meth:`save` returned."""
+        """Restores the parts and the global generators from ``saved``, a :meth:`save` result."""
         self.set_attributes(saved["attributes"])
         self.kept.restore(saved.get("kept", {}))
         self.set_states(saved["states"])
@@ -162,10 +171,11 @@ class DataParts:
     # ---- state_dict
 
     def states(self, *, loaders: bool = True) -> Encoded:
-        """Returns the encoded ``state_dict`` of each stateful part, and the libraries' cursors.
+        """Returns the encoded ``state_dict`` of the parts, by attribute path.
 
-        With ``loaders=False``, DataLoaders and streaming libraries are omitted.  That avoids a side
-        effect: asking a stateful loader starts its iterator if it has none.
+        A streaming library's part gives its cursor, if it has one.  With ``loaders=False``, those
+        parts and DataLoaders are left out.  That avoids a side effect: a loader's ``state_dict()``
+        starts an iterator if there is none.  Raises StateError if a state can't be encoded.
         """
         found = {}
         for name, part in self.stateful.items():
@@ -181,7 +191,10 @@ class DataParts:
         return found
 
     def set_states(self, states: Encoded) -> None:
-        """Loads a result of :meth:`states` into the parts that it names, innermost first."""
+        """Loads each encoded ``state_dict`` in ``states`` into its part, innermost part first.
+
+        ``states`` is keyed by attribute path, as :meth:`states` returns it.
+        """
         for name, part in reversed(self.parts.items()):
             if name not in states:
                 continue
@@ -193,15 +206,18 @@ class DataParts:
     # ---- streaming libraries
 
     def after_draw(self) -> None:
-        """Tells the streaming libraries' state objects that the training loop has drawn a batch."""
+        """Tells each streaming library's adapter that the training loop has drawn a batch.
+
+        From then on the adapter saves the running iterator's cursor, and not its starting state.
+        """
         for library in self._saved_libraries.values():
             library.after_draw()
 
     def use_stand_in(self, part: Any, stand_in: Any) -> None:
-        """Has the streaming library's ``part`` save and load the cursor of ``stand_in`` instead.
+        """Makes the streaming dataset ``part`` save and load the cursor of ``stand_in``.
 
-        The loader reads ``stand_in`` in place of ``part`` for the rest of a resized epoch.  Passing
-        None goes back to the part's own cursor.
+        ``stand_in`` is a stream of the samples that were unread at a resize.  The loader reads it
+        for the rest of that epoch.  Passing None goes back to the cursor of ``part`` itself.
         """
         for library in self.libraries.values():
             if library.part is part:
@@ -221,20 +237,24 @@ class DataParts:
         return any(library.collective for library in self.libraries.values())
 
     def reason(self, kind: Literal["slow", "inexact", "unrepeatable"]) -> str:
-        """Returns a streaming library's warning text about resuming, or "" if there is none.
+        """Returns the text for a warning that a streaming library resumes slowly or inexactly.
 
-        ``kind`` selects the problem: a restart replays the epoch ("slow"), a cursor is not exact
-        ("inexact"), or not even a replay is exact ("unrepeatable").
+        The text is from the first library that has the problem ``kind``, or "" if none has it:
+
+        - "slow": a restart has to read the epoch again from its start.
+        - "inexact": the library's cursor does not resume at exactly the next sample.
+        - "unrepeatable": even reading the epoch again does not give the same samples.
         """
         return next(filter(None, (getattr(one, kind) for one in self.libraries.values())), "")
 
     # ---- samplers and streams without state_dict
 
     def attributes(self) -> Encoded:
-        """Returns the counters and index lists of samplers and streams that have changed, encoded.
+        """Returns the encoded counters and index lists that have changed in samplers and streams.
 
-        An example is a list that is shuffled in place.  The values are compared with those at the
-        creation of this object.  Parts with a ``state_dict`` are not included.
+        They are saved because they decide the order in a part that has no ``state_dict``.  An
+        example is a list that a sampler shuffles in place.  An attribute has changed if it differs
+        from its value when this ``DataParts`` was created.  The keys are attribute paths.
         """
         return {
             name: encoded
@@ -244,9 +264,10 @@ class DataParts:
         }
 
     def set_attributes(self, changed: Encoded) -> None:
-        """Sets the counters and index lists in ``changed``, a result of :meth:`attributes`.
+        """Restores the counters and index lists of samplers and streams from ``changed``.
 
-        Those that it does not name go back to their initial values.
+        ``changed`` is a result of :meth:`attributes`.  An attribute that is not in it goes back to
+        the value that it had when this ``DataParts`` was created.
         """
         for name in (changed.keys() | self.attributes().keys()) & self._attributes.keys():
             part, key, initial = self._attributes[name]
@@ -259,7 +280,7 @@ class DataParts:
     # ---- random number generators
 
     def find_generators(self) -> None:
-        """Finds the parts' own generators again, because ``set_epoch`` may create new ones."""
+        """Updates the stored list of the parts' own generators; ``set_epoch`` may create some."""
         self._generators = {
             f"{name}.{key}": (part, key)
             for name, part in self.parts.items()
@@ -268,15 +289,18 @@ class DataParts:
         }
 
     def generators(self) -> Encoded:
-        """The state of the parts' own generators."""
+        """Returns the encoded states of the parts' own generators, by attribute path."""
         return {name: encode_tree(generator_state(one)) for name, one in self._live_generators()}
 
     def random(self) -> Encoded:
-        """The state of the global generators and of the parts' own."""
+        """Returns the encoded states of the global generators and of the parts' own, by name."""
         return encoded_random_state() | self.generators()
 
     def set_random(self, states: Encoded) -> None:
-        """Sets the generators named in ``states``, all or part of a :meth:`random` result."""
+        """Restores the global and the parts' own generators from ``states``.
+
+        ``states`` is a result of :meth:`random`, or a subset.  Generators not in it stay unchanged.
+        """
         if shared := {name: decode_tree(one) for name, one in states.items() if "." not in name}:
             set_random_state(random_state() | shared)
         for name, generator in self._live_generators():
@@ -293,7 +317,7 @@ class DataParts:
             self.set_random(before)
 
     def seed_generators(self, seed: int) -> None:
-        """Seed each of the parts' own generators differently."""
+        """Seeds each of the parts' own generators with a different seed derived from ``seed``."""
         for number, (_, generator) in enumerate(self._live_generators()):
             seed_generator(generator, mix(seed, number))
 
@@ -345,9 +369,11 @@ def has_state(part: Any) -> bool:
 
 
 def _starts_afresh(loader: Any) -> bool:
-    """Whether ``loader`` is torchdata's, and its next iterator would start from an empty state.
+    """Returns whether ``loader`` is a torchdata StatefulDataLoader with no state to carry over.
 
-    It would not if a loaded state is pending, or if persistent workers hold a stateful dataset.
+    Its next iterator then starts from scratch, so an empty state can be saved for it.  There is
+    state to carry over if a loaded one has not been used yet, or if running persistent workers hold
+    a dataset with a ``state_dict``.
     """
     if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
         return False
@@ -371,7 +397,11 @@ def _find_parts(data: Any) -> dict[str, Any]:
 
 
 def _inner_parts(path: str, part: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the parts that are attributes of ``part``, or items of its attributes."""
+    """Yields ``(attribute path, object)`` for each part directly inside ``part``.
+
+    These are attributes of ``part``, or items of its lists, tuples and dicts.  ``path`` is the
+    attribute path of ``part`` itself.
+    """
     is_librarys = library_state(part) is not None
     for name, value in _vars(part).items():
         if is_librarys and name.startswith("_"):
@@ -404,11 +434,11 @@ def _decides_order(part: Any) -> bool:
 
 
 def _is_counter_or_indices(value: Any) -> bool:
-    """Whether an attribute's ``value`` may be a counter or a list of indices, and so is saved.
+    """Returns whether an attribute's ``value`` looks like a counter or a list of indices.
 
-    That is an ``int``, or a container, array or CPU tensor of limited size with numbers or strings.
-    Flags, None and empty containers don't count, because they often guard the lazy opening of a
-    file.
+    Such attributes of a sampler or stream are saved.  It is True for an ``int``, and for a small
+    container, array or CPU tensor of numbers or strings.  It is False for a bool, None and an empty
+    container, because scripts often use those to mark a file as not yet opened.
     """
     pending, items = [value], 0
     while pending and items <= _ATTRIBUTE_BUDGET.items:

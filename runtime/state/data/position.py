@@ -1,16 +1,18 @@
 """Where a run stands in its data, as a value that can be saved and restored.
 
-An undisturbed run iterates the user's objects as a plain loop would, and records how each epoch
-began.  A resumed run replays the epoch up to the position, which counts consumed batches, never
-prefetched ones.
+The *position* is the epoch and ``index``, the number of batches consumed in it.  Prefetched batches
+don't count.  An undisturbed run iterates the user's objects as a plain loop would, and records how
+each epoch began.  A resumed run *replays* the epoch: it restores that beginning, creates an
+iterator and advances it to the position.
 
-:class:`DataPosition` counts epochs and batches, and opens and replays iterators.
-Its :class:`Resharder` continues an epoch under another world size or batch size, and an
-:class:`OldEpoch` has the rules for an epoch that version 0.1.0 began.
+:class:`DataPosition` handles any iterable, and its subclass ``LoaderPosition`` a map-style
+DataLoader.  A :class:`Resharder` *reshards* an epoch: it divides the unread samples anew when the
+*layout* (the world size and the batch size) has changed.  An :class:`OldEpoch` has the rules for an
+epoch that version 0.1.0 began.
 
 The data's *parts* are the loaders, samplers and datasets in it (``parts.py``).  A part has a
-*cursor* if its own ``state_dict`` says how far it was read.  The *layout* is the world size and the
-batch size.  A sampler's order is *known* if ftrain can compute it, as for a DistributedSampler.
+*cursor* if its own ``state_dict`` says how far it was read.  *Generators* are random number
+generators.  A sampler's order is *known* if ftrain can compute it, as for a DistributedSampler.
 """
 
 from __future__ import annotations
@@ -68,15 +70,15 @@ _UNSEEDED_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 class DataPosition:
     """Iterates any iterable, epoch after epoch, and counts the batches that were consumed.
 
-    Iterators are created late.  :meth:`load` and :meth:`next_epoch` only move the counters, and
-    the next draw calls ``_prepare`` and ``_open`` to get an iterator that stands at the position.
+    Iterators are created lazily.  After :meth:`load` or :meth:`next_epoch` there is none, until the
+    next draw creates one that stands at the position.
 
     Args:
-        data: the iterable; None: steps without batches.
-        seed: decides the order of a loader and its workers' random numbers.  None: the order is
-            that of plain PyTorch, and the workers' seeds follow from torch's initial seed.
+        data: the iterable, or None if the steps have no batches.
+        seed: decides the order of a loader and its workers' random numbers.  With None, the order
+            is that of plain PyTorch, and the workers' seeds follow from torch's initial seed.
         rank, world_size: this rank's place in its replica group.
-        rank_pid: the process with which a loader's workers end.
+        rank_pid: the rank's process id.  A loader's workers end when that process does.
     """
 
     # Callers set the next four on an instance.  A resharded epoch continues at a multiple of this
@@ -194,25 +196,27 @@ class DataPosition:
         return batch
 
     def next_or_skip(self) -> Any:
-        """Returns the epoch's next batch, or None without advancing if this replica group is idle.
+        """Returns the epoch's next batch, or None if this replica group sits out the current step.
 
-        An idle group skips the current step, and keeps its batch for a later one.  If all groups
-        must stay at the same position (:attr:`follows_steps`), an idle group advances like the
-        others.
+        Such a group (``idle``) does not advance, and keeps its batch for a later step.  But if all
+        groups must stay at the same position (:attr:`follows_steps`), it draws like the others.
         """
         return None if self.idle and not self.follows_steps else self.next_in_epoch()
 
     def enter_epoch(self) -> None:
         """Calls ``set_epoch`` on the data's parts now, instead of at the epoch's first draw.
 
-        A later call by the script then takes precedence.  After a load between two epochs, the end
-        of the previous epoch is replayed first.
+        So ftrain won't override a ``set_epoch`` call that the script makes before that draw.  If a
+        position between two epochs was just loaded, the previous epoch's end is replayed first.
         """
         self._prepare()
         self._enter()
 
     def next_epoch(self) -> None:
-        """Goes to the start of the next epoch, and skips what is left of this one."""
+        """Goes to the start of the next epoch, and skips what is left of this one.
+
+        It remembers how this epoch ended, so that a restart between the two can replay that end.
+        """
         if self.index and self.data is not None:
             previous = self._previous
             previous.state = {"attributes": self._parts.attributes(), **self.state()}
@@ -225,14 +229,13 @@ class DataPosition:
 
     @property
     def outlives_error(self) -> bool:
-        """Whether the data could go on with the next batch, after a draw has raised an error."""
+        """Whether iteration can continue after loading a batch has raised.  Here it is False."""
         return False
 
     def pass_failed_batch(self) -> bool:
-        """Skips the batch whose loading has just raised, and returns whether that was possible.
+        """Does nothing and returns False: a plain iterable can't skip a batch that failed to load.
 
-        This class can't go on after an error, so it returns False.  Subclasses count the batch as
-        consumed.
+        A subclass that can skip it counts the batch as consumed, and returns True.
         """
         return False
 
@@ -247,9 +250,9 @@ class DataPosition:
     def _draw_first(self) -> Any:
         """Returns the first batch of a new iterator.
 
-        The script may have loaded a cursor that stands at the end of an epoch.  If the iterator is
-        empty for that reason, the epoch is opened once more and the batch comes from the second
-        iterator.
+        If the script has loaded a cursor from its own checkpoint, that cursor may stand at the end
+        of an epoch, and the iterator is then empty.  In that case a second iterator is created for
+        the same epoch, and the batch comes from it.
         """
         may_be_at_end = self.may_start_at_end
         self.may_start_at_end = False
@@ -263,14 +266,18 @@ class DataPosition:
     # ---- how far the epoch has come, and what kind of data it is
 
     def ledger(self) -> dict[str, Any]:
-        """Returns the epoch and the index of the newest batch, for the step record."""
+        """Returns the ``epoch`` and ``index`` (from 0) of the batch that was drawn last.
+
+        They are recorded with each step, to tell which batch that step trained on.
+        """
         return {"epoch": self.epoch, "index": self.index - 1}
 
     @property
     def offset(self) -> int:
-        """The batches consumed in this epoch, converted to the current world and batch size.
+        """The epoch's consumed samples, counted in batches of the current layout.
 
-        It differs from ``index`` after the epoch was resharded.
+        It differs from ``index`` after a resharding: 10 batches on 4 ranks are 20 on 2 ranks.
+        Samples that the resharded epoch will read again at its end are not counted.
         """
         stretch = self.resharder.stretch
         samples = self.resharder.consumed(self.index)
@@ -280,17 +287,17 @@ class DataPosition:
 
     @property
     def index_at_this_size(self) -> int:
-        """The number of consumed batches in this epoch, as the script should see it after a resize.
+        """The count of this epoch's consumed batches that ``Session.batch_index`` is based on.
 
-        If the epoch was resharded after it began, this is :attr:`offset`, but at least 1.
-        Otherwise it is ``index``.
+        Normally it is ``index``.  If the epoch was resharded midway, it is the consumed samples
+        counted in batches of the current layout (:attr:`offset`), but at least 1.
         """
         return max(self.offset, 1) if self.resharder.stretch.since > 0 else self.index
 
     def surely_has(self, batches: int) -> bool:
-        """Returns whether this epoch is known to have at least ``batches`` more batches.
+        """Returns whether this epoch is certain to have ``batches`` more batches, and one to spare.
 
-        It is False if the epoch's length is unknown, and always True without data.
+        It is False if the epoch's length is unknown, and always True if the data is None.
         """
         if self.data is None:
             return True
@@ -301,7 +308,10 @@ class DataPosition:
         return self.offset + batches < self._length
 
     def _known_length(self) -> int:
-        """Returns the epoch's length in batches, or 0 if asking could run the script's code."""
+        """Returns the length of a list, tuple or range, and 0 (unknown) for any other data.
+
+        Calling ``len()`` on other data could run the script's code.
+        """
         return len(self.data) if type(self.data) in (list, tuple, range) else 0
 
     def group_batch(self) -> int:
@@ -312,10 +322,10 @@ class DataPosition:
         return batch_size_of(self.data) * self._world_size
 
     def global_batch(self, groups: int) -> int:
-        """Returns the batch size times ``groups``, the number of data-parallel shards.
+        """Returns how many distinct samples are drawn when each rank draws one batch.
 
-        The ranks of one shard read the same batch, as with tensor parallelism.  ``groups`` is
-        capped at the world size.
+        That is the batch size times ``groups``, the data-parallel size (not the number of replica
+        groups).  ``groups`` is capped at the world size, and is lower with tensor parallelism.
         """
         return self.group_batch() // self._world_size * min(groups, self._world_size)
 
@@ -326,9 +336,10 @@ class DataPosition:
 
     @property
     def rereads_stream(self) -> bool:
-        """Whether a restart has to read data of unknown length from its start.
+        """Whether the data is a stream without a cursor, which a restart must read from its start.
 
-        It is False for torch's loaders and streaming libraries, which have warnings of their own.
+        The Session warns about such data.  It is always False for a DataLoader and for streaming
+        libraries, which have warnings of their own.
         """
         if self.data is None or isinstance(self.data, DataLoader) or self._parts.libraries:
             return False
@@ -358,7 +369,7 @@ class DataPosition:
         )
 
     def is_part(self, value: object) -> bool:
-        """Returns whether ``value`` is the loader, or a sampler or dataset in it."""
+        """Returns whether ``value`` is the data itself, or a loader, sampler or dataset in it."""
         return any(value is part for part in self._parts.parts.values())
 
     # ---- saving and loading
@@ -379,7 +390,10 @@ class DataPosition:
         }
 
     def _progress(self) -> dict[str, Any]:
-        """Returns the entries of the state that are needed to rebuild the iterator."""
+        """Returns the entries of :meth:`state` that a replay needs to rebuild the iterator.
+
+        They include the parts' state at the epoch's start and now, and the workers' seeds.
+        """
         old_epoch = self._old_epoch
         if old_epoch and old_epoch.uses_own_state:
             return old_epoch.own_progress(self.data)
@@ -432,10 +446,11 @@ class DataPosition:
         self.resharder.resume(state, self.multiple)
 
     def discard(self, *, same_epoch: bool) -> None:
-        """Drops the iterator and ends the workers, as a restart would.
+        """Drops the iterator and ends the DataLoader workers, as a restart would.
 
-        A rollback calls it before :meth:`load`.  With ``same_epoch``, the script's loop stays in
-        its epoch, so ``set_epoch`` is not called again.
+        A rollback calls it before :meth:`load`.  ``same_epoch`` says that the rollback stays in the
+        current epoch.  ``set_epoch`` is then not called again, since that would override a call
+        that the script has made.
         """
         self._iterator = None
         self._recorded = None
@@ -443,10 +458,13 @@ class DataPosition:
         self._drop_workers()
 
     def adopt(self, batches: int) -> str:
-        """Moves the position past the ``batches`` that the script has drawn without a Session.
+        """Moves the position past ``batches`` batches, counted from the start of epoch 0.
 
-        No batch is skipped if the data has no length or has its own cursor.  Returns the end of a
-        sentence that tells the user where the data continues, or "" if there is no data.
+        It is called when a run continues from the script's own checkpoint.  If the data has a
+        cursor, only the epoch is set.  If it has no length, the position stays where it is.
+
+        Returns text for the caller's warning, such as ", with batch 3 of epoch 1".  The text is ""
+        if the data is None.
         """
         if self.data is None:
             return ""
@@ -465,11 +483,11 @@ class DataPosition:
 
     @contextmanager
     def rehearsing(self, state: Mapping[str, Any]) -> Iterator[Stretch]:
-        """Sets the data's parts to the epoch of the saved position ``state`` for a ``with`` block.
+        """Sets the parts to the epoch of the saved position ``state``, for a ``with`` block only.
 
-        Yields the stretch of that whole epoch under the current layout, so that the caller can
-        examine the epoch's order.  The epoch number and the parts' saved state are restored
-        afterwards.
+        Yields a ``Stretch`` with the current layout and, if known, that epoch's sample order.
+        After a resize, callers use it to examine the data without changing it: the epoch number and
+        the parts' states and generators are put back when the block ends.
         """
         epoch = self.epoch
         before = self._parts.save(loaders=False)
@@ -484,7 +502,10 @@ class DataPosition:
     # ---- opening, replaying and closing an epoch
 
     def _enter(self) -> None:
-        """Calls ``set_epoch`` once per epoch, and finds the random generators that it created."""
+        """Calls ``set_epoch`` on the parts, unless that has been done for this epoch.
+
+        It then lists the parts' generators again, because ``set_epoch`` may have created some.
+        """
         if not self._entered:
             self._entered = True
             self._set_epoch()
@@ -495,10 +516,10 @@ class DataPosition:
             self._parts.set_epoch(self.epoch)
 
     def _prepare(self) -> None:
-        """Does the work that a :meth:`load` between two epochs has put off until the data is used.
+        """Finishes loading a position that was saved between two epochs; otherwise does nothing.
 
         It replays the end of the previous epoch, so that the parts are as that epoch left them, and
-        restores their saved generators.  At other times it does nothing.
+        restores their saved generators.  :meth:`load` puts this off until the data is first used.
         """
         saved = self._to_replay
         if self._previous.needs_replay and self._previous.state is not None:
@@ -509,11 +530,11 @@ class DataPosition:
             self._to_replay = None
 
     def _replay_previous_epoch(self, state: dict[str, Any], ran_out: bool) -> None:
-        """Replays the previous epoch up to its end, and comes back to the current position.
+        """Replays the previous epoch to its end, so that the parts are as that epoch left them.
 
-        This leaves the parts as that epoch left them.  ``state`` is the position saved at that end,
-        and ``ran_out`` says that the data was exhausted there, as opposed to the loop leaving it
-        early.
+        The position and the global generators are the same afterwards.  ``state`` is the position
+        that was saved at that epoch's end.  ``ran_out`` is True if its iterator was exhausted, and
+        False if the loop left it early.
         """
         epoch = self.epoch
         index = self.index
@@ -537,7 +558,12 @@ class DataPosition:
         self._previous = PreviousEpoch(state, ran_out, needs_replay=False)
 
     def _open(self) -> None:
-        """Creates the iterator that stands at the position, for a new epoch or a loaded one."""
+        """Creates the epoch's iterator, and stores it for the next draws.
+
+        - For a new epoch, it first saves the parts' state for a later replay, and calls
+          ``set_epoch``.
+        - After :meth:`load`, it replays the epoch up to the position.
+        """
         parts = self._parts
         saved = self._to_replay
         self._previous.state = None
@@ -559,7 +585,11 @@ class DataPosition:
             warnings.warn(kept_in_workers_notice(parts), stacklevel=2)
 
     def _reopen(self, saved: dict[str, Any]) -> None:
-        """Rebuilds the iterator of a loaded epoch, and leaves the global generators as they are."""
+        """Rebuilds the iterator by replaying the epoch of the loaded position ``saved``.
+
+        The parts go back to their state at the epoch's start, and a new iterator is advanced to the
+        position.  The global generators are the same afterwards as before.
+        """
         parts = self._parts
         random = random_state()
         if saved.get("began"):
@@ -582,10 +612,10 @@ class DataPosition:
         self.dataset_changed = False
 
     def _restore_boundary(self, saved: dict[str, Any]) -> None:
-        """Loads the parts' states, attributes and generators from the saved step boundary.
+        """Restores the parts' ``state_dict``, attributes and generators from ``saved``.
 
-        It runs after a replay, which does not reproduce changes such as those that the training
-        loop made.
+        ``saved`` is the loaded position, which a replay has just reached.  The replay alone is not
+        enough, because it misses changes that the training loop made to the parts.
         """
         parts = self._parts
         if saved.get("states") and not parts.has_stateful_loader:
@@ -602,7 +632,10 @@ class DataPosition:
         parts.set_random(saved.get("generators", {}))
 
     def _new_iterator(self, saved: dict[str, Any]) -> Iterator[Any]:
-        """Returns an iterator at the position.  ``saved`` is the state to replay, or empty."""
+        """Returns a new iterator over the data, advanced past the batches already consumed.
+
+        ``saved`` is the loaded position whose epoch is being replayed, or {} for a new epoch.
+        """
         data = self.data
         resharder = self.resharder
         stretch = resharder.stretch
@@ -628,8 +661,10 @@ class DataPosition:
     def _replay(self, recorded: RecordedIterator, saved: dict[str, Any]) -> RecordedIterator:
         """Starts the iterator ``recorded``, advances it to the current position, and returns it.
 
-        If the position ``saved`` has a record of the iterator, that is used to resume it.  Warns if
-        the last consumed batch is not reproduced, unless the dataset is known to have changed.
+        ``saved`` is the loaded position, or {} for a new epoch.  It may hold a record of the
+        earlier iteration, which makes the iterator repeat that order.  Warns if the last consumed
+        batch comes out different, unless the epoch was resharded or the dataset is known to have
+        changed.
         """
         self._recorded = recorded
         record = saved.get("recorded")
@@ -666,10 +701,13 @@ class DataPosition:
 
     @contextmanager
     def _starting_workers(self) -> Iterator[None]:
-        """Gives the DataLoader workers that start in the block their epoch and any saved seeds.
+        """Passes the epoch and any saved seed to the DataLoader workers that start in the block.
 
-        It also seeds the streaming libraries.  Persistent workers are started ahead of the block if
-        the saved epoch reused them, or if they replace workers that the script started itself.
+        Before the block, it seeds the streaming libraries.  It also starts persistent workers
+        early, without changing any generator, in two cases:
+
+        - The epoch that is being replayed began with its workers already running.
+        - The script has started workers itself.  Those are ended and replaced.
         """
         saved = self._to_replay or {}
         base_seeds = saved.get("workers", {})
@@ -698,31 +736,38 @@ class DataPosition:
     # ---- new seeds after a resize; runtime/state/seeding/ decides which generators get one
 
     def generator_digests(self) -> dict[str, int]:
-        """Returns a digest of each of the data's own generators, and of the position's seed."""
+        """Returns a hash of the current state of each generator in the parts, by attribute path.
+
+        The key ``data.seed`` has a hash of ``self.seed``.  ``runtime/state/seeding/`` uses the
+        hashes to decide which generators need a new seed after a resize.
+        """
         return digests_of(self._parts.generators()) | {SEED: mix(int(self.seed))}
 
     def set_up_digests(self) -> dict[str, int]:
-        """Returns the digests of the generators as the script has set them up, before any restore.
+        """Returns hashes of the parts' generators and the seed, as the script first set them up.
 
-        A generator that ``set_epoch`` has created since then has its current digest.
+        They were taken when this object was created, before any restore.  A generator that
+        ``set_epoch`` has created since then is hashed in its current state.
         """
         self._parts.find_generators()
         return self.generator_digests() | self._set_up_digests
 
     def restored_digests(self) -> dict[str, int]:
-        """Returns a digest of each generator state in the loaded position.
+        """Returns a hash of each generator state in the position that :meth:`load` was given.
 
-        The result is {} if no position was loaded, or if there is no data.
+        A key is ``now:NAME`` for a state at the saved step, or ``order:NAME`` for a state that the
+        epoch was shuffled with.  The result is {} if nothing was loaded, or if the data is None.
         """
         if not self._loaded or self.data is None:
             return {}
         return saved_digests(self._loaded, self._parts.generators())
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """Makes the loaded generator states this rank's own after a resize, and reseeds some.
+        """Reseeds some generators of the loaded position after a resize, and keeps the others.
 
-        ``seeds`` has the new seeds, under the keys of :meth:`restored_digests`.  Call it after
-        :meth:`load` and before the next draw replays the epoch.
+        ``seeds`` has the new seeds, under the keys of :meth:`restored_digests`.  The other
+        generators get their saved states, even if another rank saved those.  Call it after
+        :meth:`load` and before the next draw; at other times it does nothing.
         """
         if self._to_replay is None or self.data is None:
             return
@@ -737,10 +782,10 @@ class DataPosition:
         self.dataset_changed |= any(key.startswith(ORDER) for key in seeds)
 
     def _new_order_seed(self, sampler: Any, seeds: Mapping[str, int]) -> int | None:
-        """Returns the entry of ``seeds`` for the generator that ``sampler`` shuffled with.
+        """Returns the new shuffle seed for ``sampler`` after a resize, or None if it gets none.
 
-        That is the sampler's own generator, or else torch's global one.  Returns None if it gets no
-        new seed.
+        ``seeds`` has the new seeds by generator.  The one returned is for the sampler's own
+        generator, or for torch's global one if the sampler has none.
         """
         names = self._parts.names_of(sampler.generator) or ["torch"]
         return seeds.get(f"{ORDER}:{names[-1]}")
@@ -749,8 +794,12 @@ class DataPosition:
         """Returns an encoded subset of the sample indices that this rank draws in the loaded epoch.
 
         ``epoch_samples.py`` uses it to check that the ranks together cover the dataset.  Call it
-        before the replay.  The result is b"" unless there are several ranks, and a sampler of
-        unknown order that can be iterated twice.
+        between :meth:`load` and the next draw.  The result is b"" in these cases:
+
+        - There is only one rank, or the loaded position has no record of the epoch's iteration.
+        - The data is not a loader whose sampler has an unknown order and can be iterated again.
+        - The dataset has no length, or more than ``SAMPLES_MAX`` samples.
+        - The sampler yields something other than integer indices, or more than the dataset has.
         """
         parts = self._parts
         loader = self.resharder.loader_of_unknown_order()
@@ -773,31 +822,40 @@ class DataPosition:
     # ---- replica groups that each read their own data
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
-        """Sets this rank's replica group.  ``shard`` allows :meth:`deal` to shard the data."""
+        """Records that this rank is in the replica group with the number ``group``.
+
+        This class ignores ``shard``.  In ``LoaderPosition``, ``shard=False`` forbids dividing each
+        epoch among the groups.
+        """
         self._replica_group = group
 
     @property
     def shard(self) -> int:
-        """The data shard that this rank reads within its replica group; here, the rank itself."""
+        """Which data shard this rank reads in its replica group.  Here it is the rank itself."""
         return self._rank
 
     @property
     def follows_steps(self) -> bool:
-        """Whether the position is the same in all replica groups, whichever steps they skip."""
+        """Whether all replica groups must stay at the same position, even if one sits out a step.
+
+        It is True if each epoch is divided among the groups, or if the data is None or a ``range``.
+        """
         return self.dealt or self.data is None or type(self.data) is range
 
     def keeps_own(self, part: object) -> bool:
-        """Returns whether ``part`` keeps its state when this replica group copies another's.
+        """Returns whether ``part`` is left out when a replica group copies another group's state.
 
-        That holds for a loader, sampler or dataset of the data, unless the groups share each epoch.
+        It is True for the data's loaders, samplers and datasets, since each group reads its own
+        data.  It is False for other objects, and if each epoch is divided among the groups.
         """
         return not self.dealt and self.is_part(part)
 
     def load_from_peer(self, state: dict[str, Any]) -> None:
-        """Goes to the position of another replica group.
+        """Goes to the epoch and index in ``state``, the saved position of another replica group.
 
-        Unless the epoch is sharded over the groups, this group keeps its own seed, generators and
-        loader state, and skips forward in its own data.
+        If each epoch is divided among the groups, all of ``state`` is loaded.  Otherwise this group
+        keeps its own seed, generators and loader state, and skips to that index in its own data.
+        It then warns if both groups' generators have the same seeds.
         """
         if self.dealt or self.data is None:
             self.load(state)
@@ -823,61 +881,68 @@ class DataPosition:
 
     @property
     def dealt(self) -> bool:
-        """Whether each epoch is sharded over the replica groups, and ends for all at once."""
+        """Whether each epoch's samples are divided among the replica groups.  Here it is False."""
         return False
 
     def terms(self) -> dict[str, int]:
-        """Returns the settings that must match in all replica groups to shard an epoch over them.
+        """Returns {}, because this class can't divide an epoch among replica groups.
 
-        This class can't shard an epoch, so it returns {}.
+        ``LoaderPosition`` returns the settings that all groups must share for that, such as the
+        batch size.
         """
         return {}
 
     def deal(self, groups: int, group: int, quota: int) -> None:
-        """Shards the rest of the epoch over ``groups`` replica groups; this one is ``group``.
+        """Does nothing: with this class, each replica group keeps reading its own data.
 
-        ``quota`` is the number of batches that all groups take together in a round, in which each
-        may draw more than once.  Only ``LoaderPosition`` implements this.  Here it does nothing,
-        and each group keeps reading its own data.
+        ``LoaderPosition`` divides the rest of the epoch among ``groups`` replica groups, of which
+        this is number ``group``.  Together they take ``quota`` batches in each round of draws.  If
+        ``quota`` exceeds ``groups``, each group draws several times in a round.
         """
 
     def deal_samples(self, batches: Sequence[int], group: int) -> None:
-        """Shards the epoch like :meth:`deal`, over replica groups whose batch sizes may differ.
+        """Does nothing: with this class, each replica group keeps reading its own data.
 
-        ``batches`` has each group's samples per draw, and ``group`` is this group's index in it.
-        Only ``LoaderPosition`` implements this; here it does nothing.
+        ``LoaderPosition`` divides the rest of the epoch among groups whose batch sizes may differ.
+        ``batches[i]`` is the number of samples that group ``i`` takes in one draw, and ``group`` is
+        this group's number.
         """
 
     def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
-        """Lets this replica group draw only in some steps.  Call :meth:`deal_samples` first.
+        """Does nothing: with this class, each replica group keeps reading its own data.
 
-        ``upcoming()`` yields a ``Turn`` for the current and each expected draw, which says which
-        samples the group gets, if any.  Only ``LoaderPosition`` implements this; here it does
-        nothing.
+        ``LoaderPosition`` divides the epoch among groups that don't all draw in every step.
+        ``upcoming()`` yields a ``Turn`` for the current draw and then for each expected one.  A
+        turn says which samples this group gets, if any.  Call :meth:`deal_samples` first.
         """
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
-        """Requeues batches that were not trained on, and returns whether that was possible.
+        """Does nothing and returns False, because this class can't requeue batches.
 
-        ``drawn`` has a pair for each batch: the replica group that drew it, and how many batches
-        ago (0 is the newest).  Only ``LoaderPosition`` implements this; here it returns False.
+        ``LoaderPosition`` requeues batches that were drawn but not trained on.  ``drawn`` has a
+        pair ``(replica group, age)`` for each batch, where age 0 is that group's newest batch.
         """
         return False
 
     def order_seed(self) -> int:
-        """Returns a seed for :meth:`share_order` that follows from the script's seeds."""
+        """Returns a seed that all replica groups could shuffle with; here it is ``self.seed``.
+
+        The caller passes it to :meth:`share_order` in every group.
+        """
         return self.seed
 
     def share_order(self, seed: int) -> None:
-        """Makes all replica groups shuffle each epoch as a DistributedSampler with ``seed`` does.
+        """Does nothing, because this class can't change the data's order.
 
-        Only ``LoaderPosition`` implements this; here it does nothing.
+        ``LoaderPosition`` shuffles each epoch as a DistributedSampler with ``seed`` would, so that
+        all replica groups have the same order.
         """
 
     def order_terms(self) -> dict[str, object]:
-        """Returns the settings that must match in all replica groups for :meth:`share_order`.
+        """Returns {}, because this class can't give all replica groups the same sample order.
 
-        This class can't share an order, so it returns {}.
+        ``LoaderPosition`` returns the settings that all groups must share for that, such as the
+        number of samples.
         """
         return {}
 

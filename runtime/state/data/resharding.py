@@ -4,6 +4,10 @@ The *layout* of an epoch is its number of ranks and its batch size.  A *stretch*
 epoch since the layout last changed.  A position (``DataPosition``) counts batches, and its
 resharder knows which samples those batches stand for.  An ``index`` is the number of batches that
 each rank has consumed in the epoch.
+
+A script *splits its data by rank* if it gives each rank a different dataset, as with
+``data[rank::world_size]`` or Hugging Face's ``split_dataset_by_node``.  A sample order is *known*
+if ftrain can compute it without iterating the data.
 """
 
 from __future__ import annotations
@@ -28,14 +32,15 @@ from ftrain.runtime.state.data.wrap_around import wrap_around
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far an epoch had come when its layout may have changed.
+    """How far an epoch had come under its old layout: the input for resharding the rest of it.
 
     Args:
         stretch: the stretch that was being read.
         epoch, index: the epoch, and the batches of it that each rank had consumed.
         consumed: the samples that all ranks together had consumed.
-        multiple: the epoch should continue at a multiple of this many batches.
-        state: the saved position that these values are from; empty in a running job.
+        multiple: the epoch should continue at a multiple of this many batches, so that it does not
+            continue inside a gradient accumulation.
+        state: the saved position that these values are from; empty if none was loaded.
     """
 
     stretch: Stretch
@@ -92,15 +97,21 @@ class Resharder:
         return stretch.start + (index - stretch.since) * stretch.batch * stretch.world
 
     def drawn(self, index: int) -> int:
-        """Returns how many samples this rank has drawn in the stretch, if all batches were full."""
+        """Returns how many samples this rank has drawn from the stretch's start up to ``index``.
+
+        A short last batch is counted as if it had the whole batch size.
+        """
         return (index - self.stretch.since) * self.stretch.batch
 
     def record(self, index: int) -> dict[str, Any]:
-        """Returns the resharder's state at batch ``index``, as entries for a saved position.
+        """Returns the entries of a saved position that :meth:`resume` needs, as of batch ``index``.
 
-        :meth:`resume` reads them.  ``dealt`` is the stretch with the number of consumed samples.
-        ``split`` and ``remainder`` describe a stream or a dataset that the script splits by rank,
-        and are otherwise None.
+        - ``dealt``: the current stretch, and how many samples all ranks have consumed.
+        - ``split``: the epoch's layouts so far, for a stream that the script splits by rank.
+        - ``remainder``: the unread samples, for a dataset that the script splits by rank and that
+          was resized in this epoch.
+
+        ``split`` and ``remainder`` are None where they don't apply.
         """
         return {
             "dealt": {**self.stretch.record(), "consumed": self.consumed(index)},
@@ -109,7 +120,11 @@ class Resharder:
         }
 
     def reset(self) -> None:
-        """Forgets every resharding of the epoch, so that the script's data is read as it is."""
+        """Moves the stretch back to the start of an epoch, and forgets the leftovers of a resize.
+
+        The leftovers are the unread samples that were being read in place of the script's data.  If
+        they were a stream, persistent workers are ended, because they hold a copy of it.
+        """
         stretch = self.stretch
         self.stretch = Stretch(
             stretch.world, stretch.batch, order=stretch.order, round=stretch.round
@@ -125,9 +140,12 @@ class Resharder:
     def iterator_factory(self, skip: int, epoch: int) -> Callable[[], Iterator[Any]]:
         """Returns a function that creates an iterator over the data from the start of the stretch.
 
-        The iterator skips the first ``skip`` batches of the epoch, or yields them last if the
-        stretch wraps around.  For a resized stream that the script splits by rank, it reads the
-        stream's unread samples (``rest``) instead, and ``skip`` is not used.
+        ``skip`` is the number of batches of ``epoch`` that lie before the stretch.
+
+        - Normally the iterator skips those batches.
+        - If ``stretch.wraps`` is set, it yields them at the end instead.
+        - After a resize of a stream that the script splits by rank, it yields the stream's unread
+          samples, and ``skip`` is not used.
         """
         data = self._data
         rest = self.rest
@@ -151,9 +169,9 @@ class Resharder:
     def resume(self, state: Mapping[str, Any], multiple: int) -> None:
         """Sets the stretch that continues the saved position ``state`` under the current layout.
 
-        Rank 0 warns if samples may be repeated or left out.  A resharded epoch should continue at a
-        multiple of ``multiple`` batches, so that it does not continue inside a gradient
-        accumulation.
+        Rank 0 warns if samples may be repeated or left out.  ``multiple`` is the number of batches
+        in one gradient accumulation.  Where possible, a resharded epoch continues at a multiple of
+        it.
         """
         self.reset()
         dealt = state.get("dealt")
@@ -171,11 +189,11 @@ class Resharder:
             self._notify(repeat_notice(progress.consumed, layouts, bound=True))
 
     def _resume_split(self, progress: Progress) -> Stretch | None:
-        """Returns the stretch that continues the epoch, for data that the script splits by rank.
+        """Returns the stretch that continues ``progress``, if the script splits its data by rank.
 
-        It also sets up the unread samples: ``remainder`` for a map-style dataset, or ``rest`` for a
-        stream.  Returns None for other data, and if it is unknown which samples the ranks have
-        used.
+        It also stores the samples that are still unread: in ``self.remainder`` for a map-style
+        dataset, or in ``self.rest`` for a stream.  Returns None if the data is not split by rank,
+        or if the saved position does not tell which samples of this data are unread.
         """
         before = progress.stretch
         now = self.fresh(progress.epoch)
@@ -207,9 +225,11 @@ class Resharder:
         return before.after(now, progress.index, progress.consumed, step_samples)
 
     def _reshard(self, progress: Progress) -> Stretch:
-        """Returns the stretch that continues ``progress`` under the current layout.
+        """Returns the stretch with which the epoch continues from ``progress``.
 
-        Warns if samples may be repeated or left out.
+        If the layout is unchanged, that is the old stretch.  Otherwise the new one starts after the
+        consumed samples, rounded down to a whole batch on every rank.  Rank 0 then warns if samples
+        may be repeated or left out.
         """
         before = progress.stretch
         now = self.fresh(progress.epoch)
@@ -238,21 +258,22 @@ class Resharder:
 
     @property
     def shard_source(self) -> Any:
-        """The dataset or list that the script may have split by rank; None if there is none."""
+        """The data if it is a list or tuple, which the script may have split by rank; else None."""
         return self._data if type(self._data) in (list, tuple) else None
 
     def has_local_order(self, layout: Stretch) -> bool:
-        """Returns whether this rank reads all of its :attr:`shard_source` in a known order.
+        """Returns whether this rank reads all of its data by itself, in a known order.
 
-        ``layout`` is the stretch of a whole epoch, which only subclasses need.
+        Here that is True only for a list or tuple.  Subclasses also examine ``layout``, the stretch
+        of the whole epoch.
         """
         return self.shard_source is not None
 
     def can_reread(self, layout: Stretch) -> bool:
         """Returns whether the sample order is unknown, but can be found by reading the epoch again.
 
-        For that, each new iterator must begin at the epoch's start.  A list, tuple or range gives
-        False, because its order is known.
+        That requires that no loader, sampler or dataset remembers how far it was read.  A list,
+        tuple or range gives False, because its order is known.  Only subclasses use ``layout``.
         """
         return type(self._data) not in (list, tuple, range) and self._parts.can_reread()
 
@@ -262,14 +283,18 @@ class Resharder:
 
     @property
     def omitted_by_cursors(self) -> str:
-        """Why a streaming library's saved positions leave out samples, or "" if they are exact."""
+        """A warning text if resuming a streaming library from its saved state leaves out samples.
+
+        It is "" if the data uses no such library.
+        """
         return self._parts.reason("inexact")
 
     def reader(self, before: Stretch) -> Reader:
-        """Returns a ``Reader``, which reads this rank's epoch item by item and collates batches.
+        """Returns a ``Reader``, which says how to read this rank's samples and collate them.
 
-        The batches have the size that they had in ``before``, the stretch before a resize.
-        ``stream_turns.py`` uses the reader to rebuild the old ranks' last batches.
+        After a resize, ``stream_turns.py`` uses it to rebuild the old ranks' last batches.  So it
+        has the batch size of ``before``, the stretch before the resize.  For data other than a
+        DataLoader, each item counts as a whole batch.
         """
         data = self._data
         if not isinstance(data, DataLoader):
@@ -295,7 +320,10 @@ class StatefulResharder(Resharder):
     """
 
     def fresh(self, epoch: int) -> Stretch:
-        """Returns the stretch of a whole epoch, with batch size 1 as the real one is unknown."""
+        """Returns a stretch that begins at the start of ``epoch``, for the current world size.
+
+        Its batch size is 1, because the real one is unknown, so it counts batches and not samples.
+        """
         return Stretch(self.world_size, 1)
 
     def _reshard(self, progress: Progress) -> Stretch:
