@@ -1,8 +1,14 @@
 """The state of a rank at a step boundary: what a snapshot holds, and how it is loaded.
 
 A *description* of a boundary is a list of the live tensors and a copy of all other state.  That
-other state is called ``small``.  A *quick* description reuses the previous list of tensors without
-checking it.  The *registered* objects are those that the script has passed to its Session.
+other state is called ``small``.  A *full* description checks that the list of tensors is up to
+date, and a *quick* one reuses the previous list without checking it.
+
+The *registered* objects are those that the script has passed to its Session.  A tensor's *version
+counter* is torch's count of the in-place writes to it.
+
+Several runs or trainers may use one run directory in turn.  ``RunState.step`` counts on through all
+of them, while the *own* step counts from the start of the current one.
 """
 
 from __future__ import annotations
@@ -51,9 +57,9 @@ _PACKED_BYTES_MAX = 256 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """How far the script had trained before it created its Session.
+    """How far the script had trained before it created its Session: ``Session(start_step=...)``.
 
-    ``updates`` is None if the script has not said, and the optimizer's own count is then used.
+    ``updates`` counts optimizer updates.  If it is None, the optimizer's own count is used.
     """
 
     step: int
@@ -68,15 +74,15 @@ class RunState:
     fields keep parts of a loaded snapshot until the feature that owns them starts.
 
     Attributes:
-        step: the completed steps of the run directory.  It counts on through a program's trainers.
+        step: the number of completed steps, including those of earlier runs and trainers.
         step_offset: the step at which this Session or trainer began.  ``total_steps`` includes it.
         inherited_step: the step whose snapshot is still the previous trainer's; -1 if none is.
         updates: the steps with an optimizer update; None if an old checkpoint lacks that count.
-        ended: whether the loop has run to its end, be that set by a limit, the data or a trainer.
-        start: the progress that the script has declared.  Only a new run uses it.
+        ended: whether the loop has run to its end, which a limit, the data or a trainer may set.
+        start: the progress that the script had made before its Session.  Only a new run uses it.
         left: how the script leaves its loop at this boundary (``step/loop_marks.py``).
-        unsaved_optimizer: a phrase for the first optimizer that has stepped unregistered.
-        unsaved_names: the values that carry over between steps, but are in no snapshot.
+        unsaved_optimizer: a phrase that names the first unregistered optimizer that has stepped.
+        unsaved_names: the names of values that carry over between steps, but are in no snapshot.
         described: the result of the newest full :meth:`describe`, until the state changes.
     """
 
@@ -147,16 +153,19 @@ class RunState:
 
     @property
     def script_step(self) -> int:
-        """The value of ``session.step``: :attr:`own_step`, except within :meth:`showing_step`."""
+        """The step number that the script reads as ``session.step``.
+
+        It is :attr:`own_step`, unless :meth:`showing_step` has substituted another step.
+        """
         step = self.step if self._shown_step is None else self._shown_step
         return step - self.step_offset
 
     @contextmanager
     def showing_step(self, step: int) -> Iterator[None]:
-        """Make ``session.step`` report boundary ``step`` instead of the current one, in the block.
+        """Make ``session.step`` report ``step``, as an own step, inside the ``with`` block.
 
-        ftrain's own code takes the step as an argument, but the script's code can only read
-        ``session.step``.  :attr:`step` does not change.
+        A boundary may be described before :attr:`step` has advanced to it.  The script's
+        ``state_dict()`` methods may read ``session.step`` then, and must see that boundary's step.
         """
         self._shown_step = step
         try:
@@ -165,10 +174,11 @@ class RunState:
             self._shown_step = None
 
     def follow_trainer(self, step: int) -> None:
-        """Set :attr:`step` to the last step of an earlier run or trainer in the run directory.
+        """Continue the step count from ``step``, where an earlier run or trainer has stopped.
 
-        The snapshot of ``step`` is marked as inherited.  The restored state of the checks (loss
-        spikes, overflows and the inventory) is dropped.  A ``step`` of 0 changes nothing.
+        It sets :attr:`step` and :attr:`inherited_step`, so that this step is not saved again.  It
+        also drops what was restored for the checks of loss spikes, overflows and restarts.  A
+        ``step`` of 0 changes nothing.
         """
         if step:
             if self.restored_left is not None and self.restored_left["step"] == self.step:
@@ -180,15 +190,16 @@ class RunState:
             self.restored_inventory = None
 
     def follow_size(self, small: Mapping[str, Any], own_step: int, *, in_launch: bool) -> None:
-        """Load the history of resizes from ``small``, and adapt to the current number of ranks.
+        """Adjust ``total_steps`` and ``total_updates`` for changes in the number of ranks.
 
-        This shifts ``total_steps`` and ``total_updates``, and passes the resize on to the
-        hyperparameters.  Call it before ``small`` is restored.
+        It loads the history of those resizes from ``small``.  If the number of ranks has just
+        changed, it also tells ``training.hyperparameters``, so that the schedules can adapt.  Call
+        it before ``small`` is restored.
 
         Args:
             small: the non-tensor state of the snapshot.
             own_step: the steps that this Session had completed in that snapshot.
-            in_launch: this is a restart within the launch that saved the snapshot.
+            in_launch: whether the snapshot was saved during the current ``ftrain launch``.
         """
         old_step_shift, old_update_shift = self.sizes.size.shifts
         self.sizes.load(small, own_step, in_launch=in_launch)
@@ -219,7 +230,10 @@ class RunState:
         return self.total_steps is not None and self.step >= self.total_steps
 
     def finished_at(self, step: int) -> bool:
-        """Whether ``step`` reaches ``total_steps``, or the updates so far reach their limit."""
+        """Whether ``step >= total_steps`` or ``updates >= total_updates``.
+
+        ``updates`` is the current count, whatever ``step`` is.  A limit of None is never reached.
+        """
         if self.total_updates is not None and self.known_updates() >= self.total_updates:
             return True
         return self.total_steps is not None and step >= self.total_steps
@@ -242,13 +256,15 @@ class RunState:
     def describe(
         self, fleet: Mapping[str, Any], *, step: int | None = None, quick: bool = False
     ) -> tuple[tuple[StateTensor, ...], SmallState]:
-        """Return the live tensors, and a copy of all other state.
+        """Return what a snapshot saves: the live tensors, and a copy of all other state.
+
+        A full description is also stored in :attr:`described`.
 
         Args:
-            fleet: the replica strategy's state.
-            step: the boundary that the state belongs to, if that is not :attr:`step`.
-            quick: the boundary is unlikely to be saved, so only what the next step may change is
-                copied.  Ask :meth:`confirms` before saving it.
+            fleet: the state of the replica groups' strategy, such as DiLoCo, to include.
+            step: the step number to save; :attr:`step` by default.
+            quick: make a quick description, for a boundary that is unlikely to be saved.  Check it
+                with :meth:`confirms` before saving it.
         """
         if step is None:
             step = self.step
@@ -318,10 +334,10 @@ class RunState:
         return self.training.layout_changes == boundary.layout_changes
 
     def followed(self, boundary: Boundary) -> Boundary:
-        """Return ``boundary`` with its references to freed tensors replaced by the live tensors.
+        """Return ``boundary`` with each freed tensor replaced by the live one of the same name.
 
-        A tensor's memory is freed when the script moves it, for example to another device.  Its
-        replacement has the same name, shape and dtype.  A tensor without one is left as it is.
+        The script frees a tensor's memory when it moves the tensor, for example to another device.
+        The replacement must also match in shape and dtype, or else the freed tensor stays listed.
         """
         if not any(tensor.gone for tensor in boundary.tensors):
             return boundary
@@ -346,12 +362,11 @@ class RunState:
     def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
         """Load a snapshot's non-tensor state, after the registered objects have been restored.
 
-        This covers the step and update counts, the script's own values and the state of the checks.
-        The RNG state is only stored, for :meth:`continue_random`.  If ``small`` stands for imported
-        weights, nothing is loaded.
+        This covers the step and update counts, the data position, ``session.state``, the values of
+        ``ftrain.keep`` and the state of ftrain's checks.  The RNG state is only stored, for
+        :meth:`continue_random`.  If the checkpoint has only imported weights, nothing is loaded.
 
-        ``note`` is called with each message for the user on how this run differs from the saved
-        one.
+        ``note`` is called with each message for the user, such as that the dataset has changed.
         """
         rank = self.training.rank
         if IMPORTED in small:
@@ -413,10 +428,10 @@ class RunState:
             note("the saved run has no loss scale, so the GradScaler starts at its initial one")
 
     def continue_random(self, position: DataPosition) -> None:
-        """Set the random number generators to their restored states, and clear :attr:`random`.
+        """Apply the restored RNG state in :attr:`random` to the generators, and clear that field.
 
-        After a resize some generators get new seeds, also those of the data in ``position``.  All
-        ranks call this as the loop starts.
+        After a resize, some generators get new seeds instead.  That includes generators of the
+        loaders and samplers behind ``position``.  All ranks call this as the loop starts.
         """
         assert self.random is not None
         self.seeding.regroup_data(position)
@@ -425,10 +440,11 @@ class RunState:
         self.random = None
 
     def _note_differences(self, small: Mapping[str, Any]) -> None:
-        """Add to ``NOTES`` how this run differs from the saved one, for the restart check.
+        """Record how this run differs from the saved one, for example in the number of ranks.
 
-        If this rank saved ``small``, its inventory of the script's values is kept for that check
-        too.
+        The differences go into ``NOTES``.  The restart check, which compares the resumed run with
+        the saved one, reports them.  If this rank saved ``small``, the list of the script's values
+        in it is also kept for that check, in :attr:`restored_inventory`.
         """
         training = self.training
         rank, world_size = small["world"]
@@ -463,17 +479,18 @@ class RunState:
     def load_from_peer(
         self, encoded: bytes, group: int, *, optimizer_state: bool = True, alike: bool = True
     ) -> Mapping[str, Any]:
-        """Load another replica group's non-tensor state, and return its replica strategy's state.
+        """Load non-tensor state that another replica group has sent, to catch up with that group.
 
-        This rank derives an RNG state of its own from the other's, and adjusts its data position.
+        This rank derives an RNG state of its own from the sender's, and adjusts its data position.
+        Returns the state of the sender's strategy (such as DiLoCo), for the caller to load.
 
         Args:
-            encoded: the other group's encoded non-tensor state.
+            encoded: the sender's ``small``, as bytes.
             group: the number of this rank's replica group, which goes into the derived RNG state.
             optimizer_state: if False, the optimizers keep their state and take only the
                 hyperparameters.
-            alike: the two groups are set up alike.  If False, the state is that of the other
-                group's rank 0, and says nothing about how much of its own data this group has read.
+            alike: whether the two groups are set up alike.  If not, the state comes from the
+                sender's rank 0, and its data position is loaded only if all groups share one.
         """
         small = decode_tree(encoded, self.training.device)
         for name, value in self.training.objects.items():
@@ -502,8 +519,9 @@ class RunState:
     def _load_own(self, small: Mapping[str, Any], derive: Callable[[Any], Any] | None) -> None:
         """Load the state that differs between ranks: the RNG state and the script's own values.
 
-        Those values are ``session.state`` and the ones given to ``ftrain.keep``.  If another rank
-        saved ``small``, ``derive`` turns its RNG state into one that is unique to this rank.
+        Those values are ``session.state`` and the ones given to ``ftrain.keep``.  The RNG state is
+        only stored, in :attr:`random`.  If ``derive`` is given, the RNG state is passed through it
+        first, so that this rank does not repeat the random numbers of the rank that saved it.
         """
 
         def own(random: Any) -> Any:
@@ -517,7 +535,10 @@ class RunState:
         KEPT.load(small.get("kept", {}), self.training.device)
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
-        """Load the counts of steps and updates, and tell the loss watch of the restored step."""
+        """Set :attr:`step` and :attr:`updates` from ``small``, and tell the loss check the step.
+
+        Raises StateError if ``total_updates`` is set, but the saved run did not count updates.
+        """
         self.step = small["step"]
         # An optimizer's own count can't stand in: it leaves out what a GradScaler has skipped.
         self.updates = small.get("updates", None if self.step else 0)
@@ -561,10 +582,12 @@ class Boundary:
         collectives: int,
         counted: bool,
     ) -> Boundary:
-        """Make a full ``Boundary`` from the arguments and the tensors' current version counters.
+        """Make a ``Boundary`` from a full description, and record its tensors' version counters.
 
-        ``counted`` allows :meth:`stands` to rely on those counters.  They miss writes through
-        ``.data``, and may differ between ranks.
+        Args:
+            collectives: how many collectives the rank has enqueued so far; -1 if unknown.
+            counted: whether :meth:`stands` may take unchanged counters as proof of unchanged
+                tensors.  The counters miss writes through ``.data``, and may differ between ranks.
         """
         writes = _writes(tensors) if counted else None
         return cls(step, tensors, small, collectives, writes, write_counts(tensors))
@@ -573,7 +596,11 @@ class Boundary:
     def quick(
         cls, run: RunState, step: int, fleet: Mapping[str, Any], collectives: int
     ) -> Boundary:
-        """Make a quick description of the live state of ``run``, as boundary ``step``."""
+        """Make a ``Boundary`` for ``step`` from a quick description of the live state of ``run``.
+
+        ``fleet`` is the state of the replica groups' strategy.  ``collectives`` is how many
+        collectives the rank has enqueued so far, or -1 if that is unknown.
+        """
         tensors, small = run.describe(fleet, step=step, quick=True)
         witnesses = run.training.write_witnesses()
         changes = run.training.layout_changes
@@ -586,10 +613,13 @@ class Boundary:
         return self.layout_changes is not None
 
     def written(self) -> str:
-        """Return the name of a tensor that was freed or written to since the boundary, or "".
+        """Return the name of a tensor that was freed or written to since the boundary.
 
-        A quick description sees only writes to its ``witnesses``.  If ``writes`` is set, writes to
-        tensors that no optimizer owns are left to :meth:`stands`.
+        Returns "" if it finds none.  It does not look for every write:
+
+        - A quick description has version counters for only a sample of the optimizer state.
+        - Tensors that no optimizer owns are skipped if :meth:`stands` checks their counters, which
+          is when ``writes`` is not None.
         """
         for tensor in self.tensors:
             if tensor.gone:
@@ -602,15 +632,19 @@ class Boundary:
         return ""
 
     def stands(self, step: int, inside: bool, *, frozen: bool = False) -> bool:
-        """Whether the tensors that no optimizer owns are known to be as they were at the boundary.
+        """Whether the tensors that no optimizer owns are known to be unchanged since the boundary.
 
-        This holds if no step has begun since, if there are no such tensors, or if their version
-        counters are in ``writes`` and have not changed.
+        Forward or backward may change such tensors, and the boundary could then not be saved.  The
+        result is True in any of these cases:
+
+        - No step has begun since the boundary.
+        - There are no such tensors.
+        - Their version counters were recorded as reliable, and have not changed.
 
         Args:
             step: the steps that the rank has completed by now.
-            inside: whether the rank has begun the next step.
-            frozen: count frozen parameters as unchanged, because the caller asks :meth:`written`.
+            inside: whether the rank is in the middle of a step.
+            frozen: whether to assume that frozen parameters are unchanged.
         """
         if self.step == step and not inside:
             return True
@@ -626,7 +660,7 @@ def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
 
 
 def write_counts(tensors: Sequence[StateTensor]) -> tuple[int, ...]:
-    """Return how often torch has seen each tensor written in place."""
+    """Return each tensor's version counter, or 0 for an inference tensor, which has none."""
     try:
         return tuple(map(attrgetter("counter._version"), tensors))
     except RuntimeError:

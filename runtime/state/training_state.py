@@ -1,16 +1,18 @@
 """Reads the state of a rank's models, optimizers and other registered objects, and loads it back.
 
-The state has two parts:
+The *registered* objects are those that the script has passed to its Session.  Their state has two
+parts:
     Tensors: parameters, optimizer state, and *nested* tensors, which ``nested.py`` finds inside
         other values such as a ``state_dict``.  They are copied one by one, and each is marked with
         when it may change (``Changes``).
     The *small tree*: everything else.  It is taken at the step boundary as one tree of plain
         values, in which references stand for the nested tensors.
 
-The *layout* is the cached list of the parameters and the optimizer state.  A *holding* says where a
-rank's shard lies in the global tensor, and which ranks hold the same bytes.  A *share* is the
-string that names such a set of ranks.  An *inner* optimizer is one that a registered optimizer
-wraps.
+The *layout* is the cached list of the parameters and the optimizer state.  A tensor has *moved* if
+its data is at another address than when the layout was built.  A *holding* says where a rank's
+shard lies in the global tensor, and which ranks hold the same bytes.  A *share* is the string that
+names such a set of ranks.  An *inner* optimizer is one that a registered optimizer wraps.
+*Imported* weights come from another checkpoint format, and are loaded to begin a run.
 """
 
 from __future__ import annotations
@@ -90,7 +92,8 @@ class Stateful(Protocol):
 class StateLayout:
     """The list of a rank's parameters and optimizer state tensors, and where their memory is.
 
-    Except during a restore, a layout does not keep that memory allocated on the GPU.
+    It refers to GPU memory weakly, so that the script can free it.  Only a layout that is built
+    during a restore keeps that memory allocated.
     """
 
     tensors: tuple[StateTensor, ...]  # parameters first, in an order that all ranks share
@@ -105,10 +108,14 @@ class StateLayout:
 class TrainingState:
     """Captures and restores the state of the objects that one rank has passed to its Session.
 
-    ``models`` and ``optimizers`` map a name to the object.  ``objects`` are anything else with
-    ``state_dict``/``load_state_dict``, or lists or dicts of such; one without those methods raises
-    :class:`SessionError`.  With ``override_hyperparameters``, hyperparameters that were edited in
-    the script win over the saved ones.  Frameworks such as DeepSpeed and Megatron have subclasses.
+    Frameworks such as DeepSpeed and Megatron have subclasses.
+
+    Args:
+        models, optimizers: the models and the optimizers, by name.
+        objects: all other objects by name, or lists or dicts of them.  An object without
+            ``state_dict`` and ``load_state_dict`` raises :class:`SessionError`.
+        override_hyperparameters: whether hyperparameters that were edited in the script win over
+            the saved ones.
     """
 
     owner = Owner()
@@ -190,9 +197,10 @@ class TrainingState:
         return batch_group_of(self.models.values(), self.rank, self.world_size)
 
     def wrappers(self) -> list[Any]:
-        """Return a framework's objects that are restored indirectly, through the registered ones.
+        """Return [].  A subclass returns its framework's objects that need no saving of their own.
 
-        The check for unsaved state counts them as saved.  Plain PyTorch has none.
+        Such an object, for example an optimizer's wrapper, is restored through the registered
+        objects.  Listing it here keeps ftrain from warning that its state is not saved.
         """
         return []
 
@@ -233,8 +241,8 @@ class TrainingState:
     def add_trained(self, parameters: set[int]) -> None:
         """Record that an unregistered optimizer trains the parameters with these ``id()`` values.
 
-        That optimizer has ftrain's step hooks, so the parameters now count as changing only in an
-        optimizer step.  If any of them is new, the layout is rebuilt at its next use.
+        ftrain has step hooks on that optimizer too.  So the parameters are now marked as changing
+        only in an optimizer step, and a snapshot can copy them during forward and backward.
         """
         if not parameters <= self._also_trained:
             self._also_trained, self._layout = self._also_trained | parameters, None
@@ -243,8 +251,8 @@ class TrainingState:
         """Return a hash of the parameters' names, global shapes and dtypes, as 32 hex characters.
 
         The hash identifies the model, whatever the number of ranks and the sharding.
-        ``saved_names`` maps some parameters' names to those in a saved run, which are hashed
-        instead.
+        ``saved_names`` maps a parameter's current name to its name in a saved run.  Such a
+        parameter is hashed under the saved name.
         """
         digest = hashlib.blake2b(digest_size=16)
         for parameter in self._parameters:
@@ -276,21 +284,26 @@ class TrainingState:
                 yield parameter, StateTensor(name, local, holding.key, holding.place, changes)
 
     def attach(self, prefix: str, tensors: Sequence[StateTensor], signature: str) -> None:
-        """Add ftrain's own ``tensors``, whose names begin with ``prefix/``, to every snapshot.
+        """Add ``tensors`` of an ftrain feature, such as DiLoCo's outer state, to every snapshot.
 
-        They are restored only from a snapshot that was saved with the same ``signature``.
+        Their names must begin with ``prefix/``.  ``signature`` describes the feature's settings,
+        and the tensors are restored only from a snapshot that was saved with the same signature.
         """
         self._attached[prefix], self._layout = (tensors, signature), None
 
     def restored(self, prefix: str) -> bool:
-        """Whether the loaded snapshot had the tensors attached under ``prefix``."""
+        """Whether the last load included the extra tensors that :meth:`attach` added as ``prefix``.
+
+        It is False if the snapshot lacked them, or was saved with other settings of the feature
+        that owns them.  Before any load it is True.
+        """
         return f"{prefix}/" not in self._unsaved
 
     def end_set_up(self) -> str:
         """Mark the end of the script's set-up, and apply the restored ``requires_grad`` flags.
 
-        Parameters that the saved run froze or unfroze during training are set that way again.
-        Returns a notice of this for the user, or "" if no flag has changed.
+        A parameter that the saved run froze or unfroze during training is frozen or unfrozen again.
+        Returns a message about this for the user, or "" if this call has changed no flag.
         """
         if not (applied := self.trainable.end_set_up()):
             return ""
@@ -304,8 +317,8 @@ class TrainingState:
     def layout(self) -> StateLayout:
         """Return the current layout, and rebuild it first if a tensor was added, replaced or moved.
 
-        Otherwise the result is the same object as last time.  A rebuild or a changed module
-        increments :attr:`layout_changes`.
+        Without a rebuild, the result is the same object as last time.  :attr:`layout_changes` is
+        incremented after a rebuild, and also if a model's submodules or buffers were exchanged.
         """
         before, seemed_current = self._layout, self.layout_seems_current()
         exchanged = [name for name, modules in self._modules.items() if modules.changed()]
@@ -334,9 +347,10 @@ class TrainingState:
         return layout
 
     def layout_seems_current(self) -> bool:
-        """Whether a sample of the tensors suggests that :meth:`layout` would find no change.
+        """Guess cheaply, from a few of the tensors, whether the cached layout is still up to date.
 
-        The result is always False under FSDP version 1, and once a sample has missed a change.
+        It is False if no layout is cached.  It is always False under FSDP version 1, and after
+        :meth:`layout` has once found a change that this guess had missed.
         """
         if self._layout is None or not self._sample_suffices:
             return False
@@ -362,13 +376,13 @@ class TrainingState:
     ) -> tuple[tuple[StateTensor, ...], dict[str, Any]]:
         """Return all live tensors that a snapshot must copy, and the small tree.
 
-        The tuple of tensors is the same object as last time if none of them has changed its place.
+        If no tensor was added, replaced or moved, the tuple is the same object as last time.
 
         Args:
-            keeps_tensors: says whether a registered object's plain tensors stay in the small tree,
-                however large they are.
-            quick: use the newest layout without checking it.  The result may then be saved only if
-                a later :meth:`layout` leaves :attr:`layout_changes` as it is.
+            keeps_tensors: is called with a registered object.  If it returns True, the object's
+                plain tensors stay inside the small tree, however large they are.
+            quick: use the cached layout without checking it.  Before saving the result, call
+                :meth:`layout`, and check that :attr:`layout_changes` has stayed the same.
         """
         layout = self._layout if quick and self._layout is not None else self.layout()
         self._keeps_tensors = keeps_tensors
@@ -386,12 +400,11 @@ class TrainingState:
         return self._described, small
 
     def write_witnesses(self) -> tuple[StateTensor, ...]:
-        """Return the tensors whose version counters a quick description reads to detect writes.
+        """Return the tensors to watch for in-place writes after a ``describe(quick=True)``.
 
-        They are all tensors of the newest :meth:`describe`, except that of the optimizer state only
-        the first and last few are included.  That is enough because a script writes to optimizer
-        state as a whole, or together with its parameter.  It saves time because most tensors are
-        optimizer state.
+        The result has the tensors of the newest :meth:`describe`, but leaves out most optimizer
+        state to save time.  The first and last few state tensors are enough, because a script
+        writes to optimizer state as a whole, or together with its parameter.
         """
         if self._witnesses[0] is not self._described:
             names = self.named_parameters()
@@ -407,8 +420,8 @@ class TrainingState:
     def release(self) -> None:
         """Free the tensor copies that ``state_dict()`` calls made for :meth:`describe`.
 
-        It is called as a step begins.  From then on the live ``requires_grad`` flags count as the
-        run's, even if the restored checkpoint had none.
+        It is called as a step begins.  It also makes later snapshots save the ``requires_grad``
+        flags, even if the restored checkpoint had none.
         """
         if self._unreleased:
             self._unreleased = False
@@ -416,10 +429,10 @@ class TrainingState:
         self.trainable.step_began()
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
-        """Build and return the small tree: all state other than the tensors of :meth:`describe`.
+        """Build and return the small tree: buffers, hyperparameters, state dicts and so on.
 
         The tree has plain values and small tensors.  Nested tensors are replaced by references, and
-        :meth:`nested_tensors` returns them until the next call.
+        :meth:`nested_tensors` returns them until the next call.  ``layout`` is the current layout.
         """
         nested = self._extraction = Extraction(
             self.rank, self.world_size, self._names, self._extraction
@@ -459,11 +472,10 @@ class TrainingState:
         }
 
     def keep_nested(self) -> Callable[[], dict[str, torch.Tensor]]:
-        """Copy the newest small tree's nested tensors to the CPU, and return an undo function.
+        """Back up the newest small tree's nested tensors on the CPU; return a function to restore.
 
-        That function writes the copies back, and returns the tensors by name, as
-        :meth:`reload_small` takes them.  Tensors that change only in an optimizer step are not
-        copied.
+        The returned function copies the backups into the live tensors, and returns those by name
+        for :meth:`reload_small`.  Tensors that change only in an optimizer step get no backup.
         """
         return self._extraction.keep()
 
@@ -472,24 +484,25 @@ class TrainingState:
         return self._extraction.held
 
     def prevent_updates(self, patches: Patches, on_update: Callable[[], None]) -> None:
-        """Keep a framework from updating the model in a skipped step, until ``patches`` is closed.
+        """Do nothing.  A subclass keeps its framework from updating the model in a skipped step.
 
-        Here it does nothing.  DeepSpeed's subclass patches its engines so that their ``step()``
-        calls ``on_update`` and updates nothing.
+        DeepSpeed's subclass adds to ``patches`` a replacement for each engine's ``step()``, which
+        calls ``on_update`` and updates nothing.  Closing ``patches`` undoes that.
         """
 
     def compared_shares(self) -> list[str] | None:
-        """Return the shares (sets of replica ranks) whose copies this rank checks for equality.
+        """Return None, so that the check for diverged replicas compares only DDP's ranks.
 
-        None, the result here, means that only DDP's replicas are compared.  If a subclass returns a
-        list, all ranks of the job take part in the comparison.
+        A subclass whose framework replicates tensors itself returns a list of shares.  The ranks of
+        each share then compare their copies, and all ranks of the job must take part in the check.
         """
         return None
 
     def shared_with(self, ranks: str) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """Return the non-frozen parameters and the optimizer state that a set of ranks replicates.
+        """Return the tensors that the ranks of the share ``ranks`` all hold, as two lists.
 
-        ``ranks`` is the share that names the set.  A snapshot stores these tensors only once.
+        The first list has the parameters, without frozen ones.  The second has the optimizer state.
+        A snapshot stores these tensors only once, so the check for diverged replicas compares them.
         """
         layout, parameters = self.layout(), self.named_parameters()
         state = layout.live.keys() - parameters
@@ -500,18 +513,22 @@ class TrainingState:
         )
 
     def set_unequal(self, unequal: Unequal) -> None:
-        """Record what differs between DDP's replicas, so that each rank saves its own copy."""
+        """Record what was found to differ between DDP's replicas, so each rank saves its own copy.
+
+        ``unequal`` is one of: nothing, the optimizer state, or the parameters as well.
+        """
         if unequal is not self.unequal:
             self.unequal, self._layout = unequal, None
             found = self._find_holdings()
             self._holdings = {key: found.get(key, held) for key, held in self._holdings.items()}
 
     def replication_notice(self) -> str:
-        """Return a hint for the user if every rank saves optimizer state that may be replicated.
+        """Return a hint that tells the user how to store an optimizer's state once, not per rank.
 
-        The hint names the first optimizer that has replicated parameters and does not declare
-        whether its state is replicated too.  The result is "" if there is none, or if the replicas
-        were found to differ.
+        Every rank saves its own state of an optimizer that may differ between replicas.  The hint
+        names the first such optimizer that has replicated parameters, wraps no other optimizer, and
+        does not declare whether its state is replicated.  Returns "" if there is no such optimizer,
+        or if the replicas were found to differ.
         """
         own = key_of([self.rank])
         for name in () if self.unequal else sorted(self.layout().per_rank):
@@ -558,9 +575,10 @@ class TrainingState:
         return found
 
     def _numbers(self, live: Mapping[str, torch.Tensor]) -> list[tuple[str, Any, str, Any]]:
-        """Return the optimizer state that is not among the tensors ``live``, such as plain numbers.
+        """Return the optimizer state that the layout does not list, such as plain numbers.
 
-        Each item is a tuple of the optimizer's name, the parameter, the key and the value.
+        ``live`` has the layout's tensors by name.  Each item of the result is a tuple of the
+        optimizer's name, the parameter, the state's key and its value.
         """
         captured = set(map(id, live.values()))
         return [
@@ -661,10 +679,11 @@ class TrainingState:
     def counterpart(
         self, small: dict[str, Any], read: Callable[[int], dict[str, Any]], ranks: int
     ) -> dict[str, Any]:
-        """Choose the saved rank whose non-tensor state this rank loads, and return that state.
+        """Return ``small`` unchanged, as the saved non-tensor state that this rank should load.
 
-        Here the result is ``small``, the state that was read for this rank's number.  A subclass
-        may call ``read(rank)`` for another rank of the saved run, which had ``ranks`` ranks.
+        ``small`` is the state that was read for this rank's number.  After a resize, Megatron's
+        subclass looks for a saved rank with the same part of the model instead.  ``read(rank)``
+        returns a saved rank's state, and ``ranks`` is the saved run's number of ranks.
         """
         return small
 
@@ -672,10 +691,10 @@ class TrainingState:
         """Load the small tree, and create the optimizers' state tensors without filling them.
 
         The caller then fills the tensors of :meth:`unfilled`, and calls :meth:`finish_load`.
-        ``from_peer`` says that the tree comes from another replica group, whose hyperparameters
-        then always win over the script's.
+        ``from_peer`` says that the tree comes from another replica group.  That group's
+        hyperparameters are then used, even with ``override_hyperparameters``.
 
-        Raises :class:`StateError` for the first thing that does not fit the registered objects.
+        Raises :class:`StateError` if the saved state does not fit the registered objects.
         """
         skeleton = decode_tree(small["layout"])
         self.comparisons, unequal = small.get("replicas", (0, 0))
@@ -731,7 +750,9 @@ class TrainingState:
     def unfilled(self) -> list[StateTensor]:
         """Return the tensors that the caller must fill with saved values after :meth:`load_small`.
 
-        Attached tensors and inner optimizers that the snapshot lacks are left out.
+        These are the parameters, the optimizer state, the nested tensors, and the extra tensors of
+        ftrain's features (:meth:`attach`).  The result leaves out any inner optimizer or feature
+        for which the snapshot has no matching state.
         """
         tensors = (*self.layout().tensors, *self._inserted)
         return [one for one in tensors if not one.name.startswith(self._unsaved)]
@@ -767,7 +788,7 @@ class TrainingState:
     def fill_parameters(
         self, tensors: Sequence[StateTensor], fill: Callable[[Sequence[StateTensor]], None]
     ) -> None:
-        """Load imported weights into the parameters and buffers ``tensors``, by calling ``fill``.
+        """Call ``fill(tensors)``, which copies imported weights into these parameters and buffers.
 
         Imported weights are unsharded, so a framework that stores parameters in its own way
         overrides this.
@@ -775,9 +796,9 @@ class TrainingState:
         fill(tensors)
 
     def all_ranks_loaded(self) -> None:
-        """A hook that every rank calls once all have restored the same step; here it does nothing.
+        """Do nothing.  A subclass finishes its restore here, for example by gathering parameters.
 
-        An override may run collectives.
+        Every rank calls it once all have restored the same step, so it may run collectives.
         """
 
     def reload_small(
@@ -785,10 +806,11 @@ class TrainingState:
     ) -> None:
         """Reset buffers, hyperparameters and registered objects to the small tree ``small``.
 
-        Unlike :meth:`load_small`, it does not recreate the optimizers' state tensors, and it calls
-        :meth:`finish_load` itself.  ``nested`` has the tensors that the tree refers to, by name.
-        If it is None, objects with such tensors stay as they are.  So do objects that ``small``
-        lacks.
+        It is used, for example, to undo the effects of a skipped step.  Unlike :meth:`load_small`,
+        it does not recreate the optimizers' state tensors, and it calls :meth:`finish_load` itself.
+
+        ``nested`` has the tensors that the tree refers to, by name.  An object stays as it is if
+        ``small`` has no state for it, or if its state refers to tensors and ``nested`` is None.
         """
         insertion = self._insertion(nested)
 
@@ -829,9 +851,10 @@ class TrainingState:
         return set(_owned(self._optimizers.values()))
 
     def _watched(self) -> Sequence[torch.Tensor]:
-        """Return the tensors that are checked for having moved, which makes the layout outdated.
+        """Return the parameters, which :meth:`layout` checks for having moved in memory.
 
-        The optimizers' state is checked too, but is not in this list.
+        A subclass returns the tensors in which its framework stores them.  The optimizers' state is
+        checked separately.
         """
         return self._parameters
 
@@ -859,7 +882,10 @@ class TrainingState:
             modules.load(name, small["buffers"][name], extra, shapes.get(name), unfilled=unfilled)
 
     def _with_inner(self) -> dict[str, torch.optim.Optimizer]:
-        """Return, by name, the registered optimizers and the inner ones with separate state."""
+        """Return the registered optimizers and their inner optimizers, by name.
+
+        An inner optimizer is left out if it shares its state with one that is already listed.
+        """
         found = dict(self.optimizers)
         for name, optimizer in self.optimizers.items():
             for path, inner in inner_optimizers(name, optimizer).items():
@@ -873,11 +899,11 @@ class TrainingState:
             self._take_parameters()
 
     def _take_parameters(self) -> None:
-        """Find the models' and optimizers' new parameters, and record each with name and holding.
+        """Add the models' and optimizers' new parameters to the list, each with a name and holding.
 
-        Between forward and backward, an FSDP2 module may show unsharded copies in place of its
-        parameters.  So after the first call, a sharded model's parameter is added only if an
-        optimizer holds it.
+        After the first call, a sharded model's parameter is added only if an optimizer holds it.
+        The reason is that between forward and backward, an FSDP2 module may show unsharded copies
+        in place of its parameters.
         """
         missing = set(_owned(self._optimizers.values())) - self._names.keys()
         first = not self._names
@@ -903,7 +929,10 @@ class TrainingState:
         self._parameters = list(kept.values())
 
     def _forget(self, known: set[int]) -> None:
-        """Drop the records of parameters whose ids are not in ``known``: ids can be reused."""
+        """Drop the names and holdings of all parameters whose ``id()`` is not in ``known``.
+
+        Python may give the id of a freed parameter to a new one, which must not inherit them.
+        """
         self._also_trained &= known
         for gone in self._names.keys() - known:
             del self._names[gone], self._holdings[gone]
@@ -976,7 +1005,10 @@ class TrainingState:
         return sorted(self._names[id(p)] for group in groups for p in group["params"])
 
     def _require_names(self, name: str, kept: Mapping[Any, Any]) -> None:
-        """Raise SessionError if an optimizer keeps state for anything but a parameter."""
+        """Raise SessionError if the optimizer ``name`` keeps state for anything but a parameter.
+
+        ``kept`` is that optimizer's ``state``.  It must map known parameters to dicts.
+        """
         for key, values in kept.items():
             if id(key) not in self._names or not isinstance(values, Mapping):
                 raise SessionError(
@@ -1028,17 +1060,21 @@ class _LiveTensors(Mapping[str, torch.Tensor]):
 
 
 class _ByAnyName(dict[str, torch.Tensor]):
-    """Tensors by name.  It also accepts earlier releases' names, which had wrapper prefixes."""
+    """A dict of tensors by name, which also finds a tensor under the name that old releases used.
+
+    Those names still included wrapper modules, such as DDP's ``module``.
+    """
 
     def __missing__(self, name: str) -> torch.Tensor:
         return dict(self)[current_name(name)]
 
 
 def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``objects`` by name, with an entry for each member of a list, tuple or dict.
+    """Check the Session's extra ``objects``, and return them as one flat dict by name.
 
+    A list, tuple or dict gets an entry for each member: ``ema=[a, b]`` gives ``ema0`` and ``ema1``.
     Raises :class:`SessionError` for an object without ``state_dict``/``load_state_dict``, for a
-    duplicate name, and for an empty collection other than ``scheduler``.
+    duplicate name, and for an empty collection under any name but ``scheduler``.
     """
     found = {}
     for name, value in objects.items():
@@ -1064,7 +1100,8 @@ def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
 def _state_of(value: Any) -> Any:
     """Return ``value.state_dict()``, but avoid the two GPU synchronizations of a GradScaler.
 
-    A scaler's scale and growth tracker on the GPU are returned as ``Item``, to be read later.
+    If a scaler's scale and growth tracker are on the GPU, the result has an ``Item`` for each: a
+    wrapper around the tensor, which stands for its number and is decoded as that number.
     """
     if getattr(type(value), "state_dict", None) is not torch.amp.GradScaler.state_dict:
         return value.state_dict()
@@ -1101,7 +1138,7 @@ def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _is_dense(value: Any) -> bool:
-    """Whether ``value`` is a strided tensor.
+    """Whether ``value`` is an ordinary dense tensor, and not a sparse tensor or another object.
 
     Sparse tensors change their size, so they are saved in the small tree instead.
     """
@@ -1109,10 +1146,11 @@ def _is_dense(value: Any) -> bool:
 
 
 def _is_direct(value: Any, parameter: torch.Tensor) -> bool:
-    """Whether the optimizer state ``value`` can be recreated from a :func:`_placeholder`.
+    """Whether ``value``, an item of optimizer state for ``parameter``, is listed in the layout.
 
-    This holds for a plain dense tensor, and for a DTensor that is sharded like ``parameter``,
-    unless either is a wrapper subclass.  Other values are saved through ``nested.py``.
+    A restore must be able to allocate it from its dtype, its shape and ``parameter``.  So it must
+    be a plain dense tensor, or a DTensor that is sharded like ``parameter``.  Neither of the two
+    may wrap other tensors, as a quantized tensor does.  Other values are saved by ``nested.py``.
     """
     if not _is_dense(value) or is_wrapper(value) or is_wrapper(parameter):
         return False
@@ -1141,7 +1179,10 @@ def _owned(optimizers: Iterable[torch.optim.Optimizer]) -> list[int]:
 
 
 def _moved(values: Any, device: torch.device) -> Any:
-    """Move the non-scalar tensors in ``values``, which are restored on the CPU, to ``device``."""
+    """Return ``values`` with its tensors on ``device``, also those in dicts, lists and tuples.
+
+    Scalar tensors, such as step counts, stay where they are.
+    """
     if isinstance(values, torch.Tensor):
         return values.to(device) if values.dim() else values  # step counts stay on the CPU
     if type(values) is dict:
@@ -1175,7 +1216,11 @@ def _placeholder(tensor: torch.Tensor, parameter: torch.Tensor) -> dict[str, Any
 
 
 def _materialise(place: Mapping[str, Any], parameter: torch.Tensor) -> torch.Tensor:
-    """Allocate an uninitialized state tensor for ``parameter``, from the placeholder ``place``."""
+    """Allocate an uninitialized optimizer state tensor for ``parameter``, for a restore to fill.
+
+    ``place`` has the saved tensor's dtype, shape and device type.  If that tensor had the shape of
+    its parameter, the new one gets the current shape and device of ``parameter``.
+    """
     dtype = getattr(torch, place["dtype"])
     shape = tuple(place["shape"])
     if place["like"]:

@@ -1,14 +1,17 @@
 """The stored form of a data position, and the edits that it gets before its epoch is replayed.
 
+To *replay* an epoch is to iterate the data again, up to the saved batch.  The data's *parts* are
+the loaders, samplers and datasets in it.  A *generator* is a random number generator.
+
 A saved position is a dict.  States of earlier releases lack some of its entries:
 
-- ``epoch``, ``index``, ``seed``: the epoch, its consumed batches, and the position's seed.
-- ``at``: the index that the next five entries describe.  It is behind ``index`` if the position
-  has moved on without an iterator.
-- ``began``: the data's parts and all generators at the start of the epoch.
-- ``recorded``: the record of the epoch's iterator; see ``replay.py``.
-- ``generators``, ``states``, ``workers``: the parts' own generators and ``state_dict``, and the
-  base seed of each loader's workers.
+- ``epoch``, ``index``, ``seed``: the epoch, its number of consumed batches, and the data's seed.
+- ``at``: the batch index at which ``began``, ``recorded``, ``generators``, ``states`` and
+  ``workers`` were saved.  It is behind ``index`` if the position has moved on without an iterator.
+- ``began``: the state of the parts and of all generators at the start of the epoch.
+- ``recorded``: what is needed to rebuild the epoch's iterator; see ``replay.py``.
+- ``generators``, ``states``: the states of the parts' own generators, and the parts' state dicts.
+- ``workers``: the base seed of each loader's workers.
 - ``place``, ``seeding``: the rank and world size that saved it, and a digest of that rank's seeds.
 - ``previous``, ``ran_out``: see :class:`PreviousEpoch`.
 - ``dealt``, ``split``, ``remainder``: see ``resharding.py``.
@@ -26,14 +29,13 @@ from typing import Any
 class PreviousEpoch:
     """How the previous epoch ended, which a resume between two epochs needs to know.
 
-    Such a resume replays the end of the previous epoch.  It can't just load the ``state_dict`` of
-    the data's parts (its loaders, samplers and datasets), because a cursor in that state would then
-    apply to the new epoch.
+    Such a resume replays the end of the previous epoch.  Loading the parts' state dicts would not
+    do: they may say how far the old epoch was read, and the new epoch would then start there.
 
     Args:
         state: the saved position at that end.  It is None once the next epoch has an iterator.
         ran_out: whether the data ended, as opposed to the loop leaving it with ``break``.
-        needs_replay: whether the parts in this process have yet to be brought to that end.
+        needs_replay: whether this process has yet to replay that end.
     """
 
     state: dict[str, Any] | None = None
@@ -63,10 +65,12 @@ def drop_other_ranks_values(saved: dict[str, Any], seeding: int) -> None:
 
 
 def replace_generators(saved: dict[str, Any], reseeded: Mapping[str, Any], seeding: int) -> None:
-    """Overwrites the generator states and worker seeds in ``saved`` with those in ``reseeded``.
+    """Gives the position ``saved`` new generator states and worker seeds, in place, after a resize.
 
-    ``reseeded`` is a result of ``saved_generators.with_seeds``.  The generators are this rank's own
-    from now on, so ``saved`` also gets ``seeding``, the digest of this rank's seeds.
+    Args:
+        reseeded: the new states and seeds, from ``saved_generators.with_seeds``.
+        seeding: the digest of this rank's seeds.  It is stored in ``saved``, to mark the generator
+            states as this rank's own.
     """
     saved["generators"] = reseeded["generators"]
     saved["workers"] = reseeded["workers"]

@@ -20,13 +20,17 @@ from ftrain.runtime.state.data.workers import Workers
 class IteratorPosition(DataPosition):
     """The position in a generator or another iterator, which does not restart with each epoch.
 
-    After a ``break``, the next epoch continues with the iterator's next batch.  So a stretch runs
-    on across epochs.  Its ``since``, the batch index at which it began, is counted from the start
-    of the current epoch, and is negative if the stretch began in an earlier one.
+    After a ``break``, the next epoch continues with the iterator's next batch.  So the stretch (the
+    batches since the world size or batch size last changed) can span several epochs.  If it began
+    5 batches before the current epoch, ``stretch.since`` is -5.
     """
 
     def load(self, state: dict[str, Any]) -> None:
-        """Goes to a saved position, and keeps its stretch even at the start of an epoch."""
+        """Goes to the saved position ``state``.
+
+        Unlike the base class, it restores the saved stretch even at the start of an epoch, because
+        the iterator does not start again there.
+        """
         super().load(state)
         if not self.index and "dealt" in state:
             self.resharder.stretch = Stretch.of(state["dealt"])
@@ -44,7 +48,7 @@ class IteratorPosition(DataPosition):
         self.resharder.stretch = Stretch.of(state["dealt"])
 
     def next_epoch(self) -> None:
-        """Begins the next epoch with the iterator's next batch."""
+        """Increments the epoch and resets the batch index.  The iterator goes on where it is."""
         stretch = self.resharder.stretch
         self.resharder.stretch = replace(stretch, since=stretch.since - self.index)
         self.epoch += 1

@@ -1,9 +1,9 @@
 """The data position inside a framework's iterator, which may prefetch, shard or combine batches.
 
 ftrain uses that iterator as it is.  A resume *replays* the epoch: it draws batches from a new
-iterator and discards them, up to the saved position.  If a single map-style DataLoader is behind
-the iterator, the replay loads only the first and the last few sampler *entries* (the indices of one
-batch each), so its cost does not grow with the position.  The entries left out are the *gap*.
+iterator and discards them, up to the saved position.  A sampler *entry* is the indices of one
+batch.  If a single map-style DataLoader is behind the iterator, the replay loads only the first
+entry and the last few, so its cost does not grow with the position.  The rest are the *gap*.
 
 An error in loading one of that loader's batches is *deferred*: the loader yields it as a
 ``FailedBatch`` (``failed_batches.py``), and the position raises it.  So the epoch can go on without
@@ -11,6 +11,7 @@ that batch.
 
 A *stream* is an iterable dataset.  A *cursor* is a position that the data saves in its own
 ``state_dict``.  Ranks *take turns* if they divide one common order of the samples among themselves.
+To *reshard* an epoch is to continue it with another number of ranks or another batch size.
 """
 
 from __future__ import annotations
@@ -125,21 +126,23 @@ class WrappedPosition(DataPosition):
 
     @property
     def rewindable_by_replay(self) -> bool:
-        """Whether a new ``WrappedPosition`` over the same data can go back to an earlier state.
+        """Whether a rollback can return to an earlier batch, by replaying in a new position object.
 
-        This is True only for a map-style loader whose sampler alone decides its position.
+        This is True only if a single map-style loader is behind the data, its sampler alone decides
+        which batch comes next, and the loader has no ``state_dict``.
         """
         return self._loader is not None
 
     def group_batch(self) -> int:
-        """Return the number of samples in one batch of all ranks of this replica group."""
+        """Return the batch size of one rank times the number of ranks in this replica group."""
         return self._batch_size * self._world_size
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """Take over the loaded generators after a resize, giving those in ``seeds`` a new seed.
+        """Reseed some of the data's restored random generators after a resize.
 
-        If each rank shuffles for itself and its sampler's generator gets a new seed, the recorded
-        shuffle order is dropped too.  Call this before the replay.
+        ``seeds`` maps a generator's key to its new seed; the others keep their restored states.  If
+        each rank shuffles for itself and the sampler's generator is reseeded, the saved shuffle
+        order is dropped.  Call this after :meth:`load` and before the replay.
         """
         super().regroup(seeds)
         if self._order is None or self.resharder.drawing["in_turn"]:
@@ -197,7 +200,7 @@ class WrappedPosition(DataPosition):
         self.open()
 
     def open(self) -> None:
-        """Create the iterator and bring it to the position now, instead of at the next draw."""
+        """Create the epoch's iterator and replay it to the position now, not at the next draw."""
         self._prepare()
         with self._starting_workers():
             self._open()
@@ -245,12 +248,14 @@ class WrappedPosition(DataPosition):
         self._passed = []
 
     def _arrived(self, number: int, batch: Any) -> Any:
-        """Return the drawn ``batch``, or None if it failed to load or the saved run left it out.
+        """Check a ``batch`` from the iterator for a loading error; return it, or None if unusable.
 
-        ``number`` counts the batches of the current stretch.  A failed batch at or after the
-        position is stored, for ``_draw`` to raise its error.  If a replayed batch fails that the
-        saved run had loaded, the replay can't be exact, so the error is raised here.  If the
-        dataset has changed since, that batch is recorded as left out instead.
+        ``number`` is the batch's number within the current stretch.  The special cases are:
+
+        - A replayed batch that the saved run left out: returns None, even if it loads now.
+        - A new batch that failed: returns None, and stores the error for ``_draw`` to raise.
+        - A replayed batch that failed, but had loaded in the saved run: raises its error.  If the
+          dataset has changed since, it records the batch as left out and returns None instead.
         """
         index = self.resharder.stretch.since + number
         # A batch that the saved run left out stays out, even if it can be loaded by now.
@@ -322,10 +327,11 @@ class WrappedPosition(DataPosition):
 
     @contextmanager
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
-        """Make an iterator that the loader creates in the block use the indices of ``entries()``.
+        """Control which samples the DataLoader reads, for iterators created in the ``with`` block.
 
-        For a resharded stream, the loader gets the rest of the stream as its dataset instead.  With
-        neither such a stream nor a map-style loader, nothing is changed.
+        - A map-style loader takes its indices from ``entries()`` instead of from its sampler.
+        - The loader of a resharded stream gets the unread rest of the stream as its dataset.
+        - Other data is not affected.
         """
         loader, sampler = self._loader, self._sampler
         if self.resharder.split is not None and self.resharder.rest is not None:
@@ -360,10 +366,11 @@ class WrappedPosition(DataPosition):
             super()._set_epoch()
 
     def is_split_again(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-        """Whether the dataset's length has changed because the script splits the data by rank.
+        """Whether a resize explains why this rank's dataset has another length than when saved.
 
-        ``saved`` and ``now`` summarise the dataset in the saved run and in this one, which may have
-        another number of ranks.
+        A script that splits its data by rank may have 100 samples on each of 4 ranks, and then 50
+        on each of 8.  That needs no warning of a changed dataset.  ``saved`` and ``now`` are the
+        dataset summaries of the saved run and of this one, with the length under ``"samples"``.
         """
         before, after = saved.get("samples", 0), now.get("samples", 0)
         return is_split_again(before, self._saved_world, after, self._world_size)
@@ -412,9 +419,10 @@ class WrappedResharder(Resharder):
         return Stretch(self.world_size, self._batch_size)
 
     def loader_of_unknown_order(self) -> Any:
-        """Return the map-style loader, unless its samplers are known to make the ranks take turns.
+        """Return the map-style loader if ftrain can't tell how its samples are divided by rank.
 
-        Returns None if they are, or if there is no such loader.
+        The caller then checks that the ranks together cover the dataset.  Returns None if the
+        samplers are known to make the ranks take turns, or if there is no map-style loader.
         """
         return None if _has_one_order(self._loader, self.world_size) else self._loader
 
@@ -456,7 +464,7 @@ class WrappedResharder(Resharder):
 
     @cached_property
     def drawing(self) -> dict[str, Any]:
-        """How the ranks divide the data.  Resharding compares this with the saved run's value.
+        """A dict that says how the ranks divide the data.  Resharding compares it to the saved one.
 
         The keys are:
             in_turn: whether the ranks take turns in an order that is the same for any number of
@@ -481,10 +489,12 @@ class WrappedResharder(Resharder):
 
 
 class _Replay(RecordedIterator):
-    """Records a framework's iterator, and tries two shortcuts before it replays a whole epoch.
+    """Iterates a framework's data, and records what a resume needs to return to the same batch.
 
-    One shortcut loads the cursor of prefetched data.  The other leaves a gap in the sampler's
-    entries, and is tried only with ``may_skip``.
+    A resume tries two shortcuts before it loads all consumed batches again:
+
+    - If the framework prefetches, it loads the cursor from before the last batch was read.
+    - With ``may_skip``, it loads only the first and the last few batches, and skips the gap.
     """
 
     def __init__(self, position: WrappedPosition, parts: DataParts, may_skip: bool) -> None:
@@ -502,10 +512,10 @@ class _Replay(RecordedIterator):
         self._iterator = map(self._position._arrived, itertools.count(count), self._iterator)
 
     def restart(self, record: Mapping[str, Any]) -> None:
-        """Begin the iteration again in the order of ``record``, after the epoch was resharded.
+        """Start a new iteration that shuffles as the saved one did, after the epoch was resharded.
 
-        The framework shuffles only at the first draw, which may come after the replay.  So the
-        generators' recorded states are kept for that draw.
+        ``record`` is the saved result of :meth:`record`.  Its RNG states are kept until the first
+        draw, because the framework shuffles only then.
         """
         super().restart(record)
         self._first_random = self._parts.random() | record["log"].get(0, {})
@@ -513,8 +523,9 @@ class _Replay(RecordedIterator):
     def record(self, consumed: int) -> dict[str, Any]:
         """Return what :meth:`resume` needs to continue after ``consumed`` batches.
 
-        A framework that prefetches has read the last batch during the draw before it.  If that draw
-        moved a cursor, the cursor and RNG state from before it are added as ``"prefetch"``.
+        A framework that prefetches reads each batch one draw early.  So if the data has a cursor,
+        the result may also have ``"prefetch"``: the cursor and RNG state from before the last
+        consumed batch was read.
         """
         record, position = super().record(consumed), self._position
         earlier = self._draws.get(consumed - 2)
@@ -580,8 +591,9 @@ def _kept(
 ) -> Iterator[Any]:
     """Yield sampler entry number ``start``, skip the next ``gap`` entries, and yield the rest.
 
-    With a ``seed``, each entry is wrapped in a ``BatchIndices``.  That carries a seed derived from
-    the entry's number, and ``defers``, which says whether an error in loading is deferred.
+    For example, ``start=2, gap=3`` yields the entries 2, 6, 7 and so on.  With a ``seed``, each
+    entry is wrapped in a ``BatchIndices``.  That gives the loader's worker a seed for this batch,
+    and tells it whether to defer an error in loading (``defers``).
     """
     for number, entry in enumerate(entries):
         if number == start or number > start + gap:
