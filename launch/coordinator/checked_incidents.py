@@ -22,12 +22,14 @@ _INTERRUPTED = "another failure came first"
 
 
 class CheckedIncidents:
-    """Adds the nodes' combined restart check to each record, then calls ``publish`` with it.
+    """Holds back each record until the nodes' restart checks arrive, and then publishes it.
 
-    At most one record waits for checks at a time. It is also stored in the file ``path``, so that
-    the next coordinator of ``launch`` can publish it if this one dies. ``logged`` lists the
-    generations whose incidents are already in the event log; a stored record of such a generation
-    is ignored.
+    To *publish* a record is to add the combined result of the checks to it, and to pass it to the
+    callback ``publish``. At most one record waits at a time.
+
+    The waiting record is also stored in the file ``path``. If this coordinator dies, the next one
+    with the same launch id ``launch`` takes the record from there. It ignores the file if the
+    record's generation is in ``logged``, the generations whose incidents are already in the log.
     """
 
     def __init__(
@@ -53,11 +55,12 @@ class CheckedIncidents:
             self._waiting = stored
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
-        """Publishes an incident's record once all ``nodes`` have checked the restart.
+        """Makes an incident's record wait for the restart checks of ``nodes``.
 
-        It is called once all ``nodes`` have completed a step after the incident. A record that
-        still waits is flushed first. The new record is published at once if the checks have already
-        arrived, or if this restart can't be checked.
+        It is called once all ``nodes`` have completed a step after the incident. An older record
+        that still waits is published first, with the checks that have arrived. The new record is
+        published at once if all of its checks have already arrived, or if this restart can't be
+        checked.
         """
         self.flush(_INTERRUPTED)
         why = "" if record.restore.checks_values else record.restore.unchecked
@@ -73,10 +76,10 @@ class CheckedIncidents:
             self._store.write_later(self._file, self._waiting)
 
     def expect_resume(self, formation: Formation) -> None:
-        """Starts to wait for the restart checks of a generation that does not follow a failure.
+        """Creates the record of a resume, and makes it wait for the nodes' restart checks.
 
-        A record that still waits is flushed first. Nothing is awaited if the generation restores no
-        state, or if its restore plan asks for no check.
+        An older record that still waits is first passed on by :meth:`flush`. No record is created
+        if ``formation`` restores no state, or if its restore plan asks for no check.
         """
         self.flush("the job was resized first")
         if (plan := formation.restore).checks_values and plan.version is not None:
@@ -96,10 +99,11 @@ class CheckedIncidents:
                 self.flush("")
 
     def flush(self, why: str) -> None:
-        """Publishes the waiting record, if any, with the checks so far, and deletes its file.
+        """Stops waiting for checks: publishes the waiting record, if any, and deletes its file.
 
-        If a node's check is missing, it counts as "unchecked", with ``why`` as the reason. The
-        record of a resume is dropped instead if no node has sent a check.
+        The record gets the combined result of the checks that have arrived. A missing check counts
+        as "unchecked", with ``why`` as the reason. The record of a resume is dropped, not
+        published, if no node has sent a check.
         """
         if (waiting := self._waiting) is None:
             return
@@ -122,12 +126,15 @@ class CheckedIncidents:
         self._store.write_later(self._file, None)
 
     def _earlier_result(self, record: IncidentRecord, nodes: int) -> RestartCheck | None:
-        """Returns the combined check of an earlier restart within the same incident, or None.
+        """Returns the restart check of the generation whose snapshot the incident restored.
 
-        Such a restart took steps, but failed before the incident was closed. If the last restart
-        has restored its snapshot, the last check can't show what the earlier restart had lost. The
-        result is None if the restored state is not from such a restart. If fewer than ``nodes``
-        nodes have checked that restart, the missing checks count as "unchecked".
+        The result is None if no state was restored, or if that generation began before the
+        incident.
+
+        This matters if one incident has two restarts. Say generation 2 fails. Generation 3
+        restores, loses a value, takes a snapshot and fails too. Generation 4 restores that snapshot
+        exactly, so only the check of generation 3 shows the loss. ``nodes`` is the number of checks
+        to expect, and missing ones count as "unchecked".
         """
         restored = record.restore.parent
         if restored is None or restored.epoch <= record.epoch:

@@ -87,8 +87,13 @@ class JobTerm:
     def merge_recovery(self, local: RecoveryState) -> RecoveryState:
         """Returns ``local``, the run directory's recovery state, merged with etcd's copy.
 
-        The result has the withdrawn snapshots and skipped batches of both copies, the newer
-        published checkpoint, and the longer list of rewinds.
+        The result has:
+
+        - the snapshots that either copy marks as not to be restored (``withdrawn``);
+        - the batches that either copy skips;
+        - the newer of the two last published checkpoints;
+        - the longer of the two lists of ``rewinds``, the times that the job went back to an earlier
+          step after bad numbers.
         """
         hard = self.stored.hard
         published = max(filter(None, (self.stored.published, local.published)), default=None)
@@ -99,11 +104,11 @@ class JobTerm:
         )
 
     def take_over(self, local: MembershipHard | None) -> MembershipHard | None:
-        """Returns the membership state that this leader starts from, or None if there is none.
+        """Chooses the membership state that this leader starts from: etcd's, or ``local``.
 
-        If the job in etcd has already begun, that is etcd's state. Otherwise it is the one with the
-        higher generation number of etcd's state and ``local``. ``local`` is the run directory's
-        state, which may come from an earlier launch.
+        ``local`` is the run directory's state, which may come from an earlier launch. If a leader
+        of this launch has already saved a state in etcd, that state wins. Otherwise the state with
+        the higher generation number wins. The result is None if neither state exists.
         """
         hard = self.stored.hard
         if self.stored.has_begun or local is None:
@@ -111,11 +116,11 @@ class JobTerm:
         return hard if hard is not None and hard.epoch >= local.epoch else local
 
     def save(self, hard: MembershipHard, recovery: RecoveryState) -> None:
-        """Saves the membership and recovery state in etcd, and blocks until that succeeds.
+        """Saves the membership state ``hard`` in etcd, and blocks until that succeeds.
 
-        Of ``recovery``, it saves the withdrawn snapshots and the last published checkpoint. While
-        etcd fails, it warns and retries, and :meth:`may_act` is false. It raises
-        :class:`LeadershipLostError` if the term ends.
+        Two fields of ``recovery`` are saved with it: the snapshots that must not be restored, and
+        the last published checkpoint. While etcd fails, this method warns and retries, and
+        :meth:`may_act` is false. It raises :class:`LeadershipLostError` if the term ends.
         """
         state = replace(
             self.stored, hard=hard, withdrawn=recovery.withdrawn, published=recovery.published
@@ -152,7 +157,7 @@ class JobTerm:
         await asyncio.gather(*self._disk_work, return_exceptions=True)
 
     def joined(self, node: int, supervisor: str) -> None:
-        """Notes ``supervisor`` as the address of a node's supervisor.
+        """Notes ``supervisor`` as the address of a node's supervisor, for later leaders to use.
 
         The address reaches etcd with the next :meth:`save`, which comes before the node gets ranks.
         """
@@ -166,11 +171,12 @@ class JobTerm:
         await announce_to_missing(self._job, self._leader, self.stored.supervisors, agents.nodes)
 
     async def contact_predecessor(self, tick_s: float, hear: Callable[[HostProbe], None]) -> None:
-        """Probes the supervisor on the former leader's host, and passes each result to ``hear``.
+        """Tests whether the former leader's host is alive, by connecting to its supervisor.
 
-        It tries until that supervisor accepts a connection, for at most one node lease. It does
-        nothing if the address is unknown. ``tick_s`` is the length of a membership tick, in which
-        each result states the duration of etcd's lease.
+        Each result goes to ``hear`` as a ``HostProbe``. It tries until a connection succeeds, for
+        at most ``detection.node_lease_s``, and does nothing if the address is unknown. A
+        ``HostProbe`` also gives the duration of etcd's lease, counted in ticks of ``tick_s``
+        seconds.
         """
         config, node = self._job.config, self._predecessor
         lease_s, ticks = config.detection.node_lease_s, round(config.store.lease_s / tick_s)
@@ -180,10 +186,13 @@ class JobTerm:
     async def watch_reach(self, machine: Membership, agents: AgentChannels) -> None:
         """Polls until this leader seems to be cut off, then raises :class:`LeadershipLostError`.
 
-        It raises if a newer leader is known, or if it had connections to several other hosts and
-        has lost them all. It also raises if the job has neither trained nor been able to use etcd
-        for ``launch.rejoin_timeout_s``. Without this, the host's supervisor, which still reaches
-        this process, would wait for ever.
+        The leader counts as cut off in any of these cases:
+
+        - A newer leader is known.
+        - It had connections to several other hosts, and has lost them all before the job's end.
+        - For ``launch.rejoin_timeout_s``, the job has neither trained nor been able to use etcd.
+
+        Otherwise this host's supervisor, which still reaches this process, would wait for ever.
         """
         launch = self._job.config.launch
         had_peers, useful_s = False, time.monotonic()
@@ -210,7 +219,10 @@ class JobTerm:
 
 
 class JobCandidate(ElectionCandidate):
-    """Takes part in the job's election for this host, and runs ``coordinate`` if it wins."""
+    """Takes part in the job's election for this host.
+
+    If this host wins, the callback ``coordinate`` gets a :class:`JobTerm` and runs the coordinator.
+    """
 
     subject = "job"
     outage_effect = "training goes on, but checkpoints and restarts need a leader that reaches etcd"

@@ -23,8 +23,9 @@ class JobState:
     """Loads and saves the coordinator's persistent state, which a restarted coordinator needs.
 
     ``term`` is None unless the coordinator was elected through etcd. ``logged`` is the summary of
-    the event log, which supplies what earlier releases have kept only there. The constructor and
-    :meth:`load` raise ``RunDirectoryError`` if a file that the job needs can't be read.
+    the event log. It is needed because earlier releases of ftrain kept some of the state only in
+    that log. The constructor and :meth:`load` raise ``RunDirectoryError`` if a file that the job
+    needs can't be read.
     """
 
     def __init__(
@@ -50,8 +51,9 @@ class JobState:
     def load(self) -> MembershipHard:
         """Loads the stored membership state, and returns it for ``Membership`` to start from.
 
-        It also sets up this launch's claim to the checkpoint directory, and adjusts the state to
-        the checkpoints there (:func:`begin_with`).
+        The result is corrected by :func:`begin_with`: for example, its generation number is not
+        below that of any checkpoint. Loading also sets up this launch's *claim*, the mark by which
+        a launch owns the checkpoint directory.
         """
         hard = self.store.load_membership()
         self._directories.begin(begun=hard is not None and hard.launch == self._launch)
@@ -59,13 +61,17 @@ class JobState:
         return begin_with(hard, self._launch, self._directories.store, withdrawn)
 
     def save(self, hard: MembershipHard, prepare: Callable[[MembershipHard], None]) -> str:
-        """Stores the membership state ``hard``, and the parts of it that other state files hold.
+        """Stores the membership state ``hard``, and updates the files that repeat parts of it.
 
-        It writes a changed memory level first, and then calls ``prepare(hard)``. Next it adds the
-        skipped batches and replays to the recovery state, and last it stores ``hard`` itself. It
-        blocks, so the coordinator calls it in a thread.
+        It blocks, so the coordinator calls it in a thread. The steps are, in this order:
 
-        Returns the error text if the membership or recovery state could not be written, or else "".
+        1. Write ``hard.step_down`` if it has changed. It says how far snapshots were cut back for
+           lack of memory.
+        2. Call ``prepare(hard)``, through which the coordinator's features act before the write.
+        3. Copy the skipped batches and repeated steps from ``hard`` to the recovery state.
+        4. Store ``hard`` itself.
+
+        Returns the error text if the write of step 3 or 4 has failed, or else "".
         """
         # A lowered memory level is written first, because the kernel may be about to end the launch
         # for lack of memory.
@@ -91,13 +97,15 @@ class JobState:
 def begin_with(
     hard: MembershipHard | None, launch: str, store: DurableStore, withdrawn: Collection[VersionId]
 ) -> MembershipHard:
-    """Returns the membership state ``hard``, corrected for a new coordinator of ``launch``.
+    """Returns the stored membership state ``hard``, corrected for a coordinator that is starting.
 
-    If ``hard`` is None, it starts from an empty state. The state's checkpoint is forgotten if it is
-    ``withdrawn``, which means that it must not be restored. The generation number is raised to the
-    highest one in the checkpoint directory ``store``. The stored number can be lower, because ranks
-    that ran without a launcher count their own generations, and because a full disk may have
-    refused the number.
+    It uses an empty state if ``hard`` is None, and makes two corrections:
+
+    - The state's checkpoint is forgotten if it is in ``withdrawn``, the ones not to be restored.
+    - The generation number is raised to the highest one in the checkpoint directory ``store``. The
+      stored number can be lower after a full disk, or after ranks ran without a launcher.
+
+    An error in reading ``store`` is raised, unless ``hard`` is from the current launch, ``launch``.
     """
     hard = hard or MembershipHard()
     if hard.durable in withdrawn:

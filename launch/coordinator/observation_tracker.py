@@ -29,8 +29,8 @@ _PARITY_CHANGE_S = 1.0
 class ObservationTracker:
     """Holds the ``current`` observations, and writes them in the background when they change.
 
-    ``logged`` holds the observations that were derived from the event log. They complete the stored
-    ones, and replace a file that is damaged, or missing as in a run of an earlier release.
+    It starts from the state file, and fills the gaps from ``logged``, the observations that were
+    derived from the event log. If the file is damaged or missing, it starts from ``logged`` alone.
     """
 
     def __init__(self, store: StateStore, logged: Observations) -> None:
@@ -47,10 +47,11 @@ class ObservationTracker:
         self.store_changes()
 
     def hear(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Updates the observations from a logged event, and queues a write if needed.
+        """Updates the observations from a logged event, and queues a write if they have changed.
 
-        Events of a kind that is not observed are ignored. No lock is needed, because only the event
-        loop logs the observed kinds.
+        ``kind`` and ``fields`` are the event's name and content. Events that are not in
+        ``OBSERVED_EVENTS`` are ignored. No lock is needed, because only the event loop logs the
+        observed events.
         """
         if kind in _OBSERVED_KINDS:
             line = {**fields, "kind": kind, "wall_s": time.time()}
@@ -59,10 +60,10 @@ class ObservationTracker:
             self.store_changes()
 
     def count_troubles(self, counts: Mapping[str, int]) -> None:
-        """Sets the observations' ``troubles`` to ``counts``, and queues a write if needed.
+        """Replaces the observations' counts of warning signs, and queues a write if they differ.
 
-        ``counts`` says by name how often each warning sign was seen. The feature that estimates the
-        failure rate supplies it.
+        ``counts`` says by name how often each sign was seen, such as a hardware finding on one
+        node. The feature that estimates the failure rate supplies the counts.
         """
         self.current = replace(self.current, troubles=dict(counts))
         self.store_changes()

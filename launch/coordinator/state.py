@@ -46,7 +46,7 @@ class StateFile(Generic[_Value]):
 
 @dataclass(frozen=True, slots=True)
 class RecoveryState:
-    """Holds the facts that the choice of a restore needs, and that checkpoint files don't show.
+    """Holds the facts that a restore depends on, but that the checkpoint files don't show.
 
     These are the *withdrawn* snapshots, which must not be restored, the last published checkpoint,
     and the batches and steps that the job has skipped or repeated after bad numbers.
@@ -72,9 +72,10 @@ class RecoveryState:
         rewinds: tuple[Rewind, ...] | None = None,
         replayed_step: int = -1,
     ) -> RecoveryState:
-        """Returns a copy with the ``withdrawn`` snapshots added and other given fields replaced.
+        """Returns a copy of this state, changed by the arguments.
 
-        An argument that is None, or a negative ``replayed_step``, leaves its field as it is.
+        ``withdrawn`` is added to the set of snapshots that must not be restored. Every other
+        argument replaces the field of its name, unless it is None or a negative ``replayed_step``.
         """
         return RecoveryState(
             withdrawn=self.withdrawn.union(withdrawn),
@@ -89,7 +90,8 @@ class RecoveryState:
 class WaitingRecord:
     """Holds the log entry for a restart until ``nodes`` have reported their restart checks.
 
-    The entry is ``record`` for a restart after a failure, and ``resume`` for any other restart.
+    A restart check tests whether the restored ranks continue exactly as the earlier ranks did. The
+    entry is ``record`` for a restart after a failure, and ``resume`` for any other restart.
     """
 
     launch: str
@@ -102,7 +104,10 @@ class WaitingRecord:
 
     @property
     def epoch(self) -> int:
-        """Returns the number of the generation whose restart is checked, or 0 without an entry."""
+        """Returns the number of the generation that the restart began.
+
+        The result is 0 if neither ``record`` nor ``resume`` is set.
+        """
         record = self.record or self.resume
         return record.new_epoch if record else 0
 

@@ -2,8 +2,8 @@
 
 The *membership state* is what the ``Membership`` machine persists, including the generation number.
 The *recovery state* (``RecoveryState``) includes the last published checkpoint and the *withdrawn*
-snapshots, which must not be restored. A method that writes returns a *problem*: the system's error
-text if the write to the disk has failed, or "" after a success.
+snapshots, which must not be restored. The result of a write is called a *problem*: the system's
+error text if the write to the disk has failed, or "" after a success.
 
 A full disk does not end training: the state stays in memory and is stored later. Until then the
 agents' reports and the checkpoint directory keep generation numbers unique, because a coordinator
@@ -53,12 +53,12 @@ class StateStore:
     :meth:`read`, :meth:`write` and :meth:`write_later` serve any file and remember nothing, so a
     feature may create a store of its own for them.
 
-    The recovery state and the membership state go through the coordinator's store only
-    (``JobState.store``).  They have methods of their own, because a failed write of them is
-    repeated, and because etcd holds them too if the coordinator was elected for a ``term``.
+    The other methods are for the recovery state and the membership state, and only one store may
+    use them: ``JobState.store``. That store remembers failed writes, so that they can be repeated.
+    It also saves to etcd if ``term`` is given, which means that the coordinator is the elected
+    leader.
 
-    Reading may raise :class:`RunDirectoryError`.  A failed write to the disk does not raise: it
-    yields a *problem*, which is the system's error text, or "" after a success.
+    Reading may raise :class:`RunDirectoryError`. A failed write to the disk does not raise.
     """
 
     def __init__(
@@ -127,15 +127,17 @@ class StateStore:
     def recovery(self) -> RecoveryState:
         """Returns the current recovery state, including changes that could not be written yet.
 
-        The first access reads the file. In a coordinator, :meth:`import_log` makes that access.
+        The first access reads the file, and gives an empty state if the file is missing. In a
+        coordinator, :meth:`import_log` makes that access at the start.
         """
         return self.read(RECOVERY) or RecoveryState()
 
     def import_log(self, summary: RunSummary) -> None:
-        """Adds the logged withdrawn snapshots and published checkpoint to the recovery state.
+        """Stores in the recovery state what earlier releases of ftrain kept only in the event log.
 
-        Earlier releases kept these only in the log. The logged checkpoint is taken only if none is
-        stored, or if it is from a later generation than the stored one.
+        From the log's ``summary``, it takes the withdrawn snapshots and the last published
+        checkpoint. The checkpoint is taken only if none is stored, or if the stored one is from an
+        earlier generation.
         """
         logged = summary.published_key
         stored = self.recovery.published
@@ -146,9 +148,11 @@ class StateStore:
     def record(
         self, *, withdrawn: Collection[VersionId] = (), published: VersionKey | None = None
     ) -> None:
-        """Stores more ``withdrawn`` snapshots, or the last ``published`` checkpoint, or both.
+        """Adds ``withdrawn`` snapshots to the recovery state, and writes it to the disk.
 
-        It blocks while the state is written. Without arguments, it only repeats a failed write.
+        ``published``, if given, replaces the last published checkpoint. The call blocks, and leaves
+        the error text, or "", in ``recovery_problem``. Without arguments, it only repeats a failed
+        write.
         """
         self.update_recovery(lambda state: state.updated(withdrawn=withdrawn, published=published))
 
@@ -167,10 +171,10 @@ class StateStore:
     # ------------------------------------------------------------------ the membership state
 
     def open_generation_file(self) -> None:
-        """Opens or creates the file of the generation number, and reads the number.
+        """Opens or creates the file that holds the highest generation number, and reads the number.
 
-        The file stays open until :meth:`close`. If it can't be used, :class:`RunDirectoryError` is
-        raised.
+        It must be called before the membership state is loaded or saved. The file stays open until
+        :meth:`close`. If it can't be used, :class:`RunDirectoryError` is raised.
         """
         path = self.directory / GENERATION_FILE
         try:
@@ -193,11 +197,12 @@ class StateStore:
         os.close(directory_fd)
 
     def load_membership(self) -> MembershipHard | None:
-        """Returns the membership state that an earlier coordinator has stored, or None.
+        """Returns the membership state that an earlier coordinator has stored.
 
-        If the file of the generation number has a higher number, the result takes that number. With
-        etcd, the result may be etcd's copy, and etcd's recovery state is merged into the
-        directory's.
+        The result is None if nothing usable is stored. The generation number is also stored in a
+        file of its own. If the number there is higher, the result gets that number. If the job uses
+        etcd, the result may be etcd's copy instead (``JobTerm.take_over``), and etcd's recovery
+        state is merged into the one on the disk.
         """
         hard = self.read(MEMBERSHIP)
         if self._stored_generation > (hard.epoch if hard else 0):

@@ -139,7 +139,11 @@ class _Outage:
 
 @dataclass(slots=True)
 class _PendingMessages:
-    """Messages that are sent again to every restarted coordinator."""
+    """Holds the messages that the supervisor sends again on each connection to a coordinator.
+
+    A restarted coordinator may not know of the lost agents (``gone``) or of the request to
+    ``stop``.
+    """
 
     gone: list[NodeGone] = field(default_factory=list)
     stop: StopRequest | None = None
@@ -163,8 +167,9 @@ class JobSupervisor:
     ) -> None:
         """Sets up the supervisor; :meth:`run` starts the processes.
 
-        ``listener`` is the listening socket for this host's coordinator, or None if this host runs
-        no coordinator.
+        ``job_path`` is the file from which the child processes read ``job``. ``listener`` is the
+        listening socket for this host's coordinator, or None if this host runs no coordinator.
+        ``scheduled`` records the job's end, for hosts that a scheduler starts too late.
         """
         require_runnable(job.config.detection.health_command)
         self._job = job
@@ -257,11 +262,11 @@ class JobSupervisor:
         return code
 
     async def _await_agents(self) -> None:
-        """Waits for the agents to exit, for a few seconds after the end of the job.
+        """Waits for the agents to exit after the job's end, normally for a few seconds at most.
 
-        The wait is extended while their ranks make progress in dumping core or releasing memory, up
-        to the deadline of a stop. Killing an agent would cut off a core file, and the next job may
-        need that memory.
+        It waits longer while their ranks make progress in dumping core or releasing memory, but not
+        beyond the deadline of a stop. Killing an agent would cut off a core file, and the next job
+        may need that memory.
         """
         await wait_until(lambda: not any(a.alive for a in self._agents), _END_NOTICE_S)
         timeout_s = self._job.config.detection.stop_timeout_s
@@ -484,9 +489,11 @@ class JobSupervisor:
     def _stop_by_user(self) -> None:
         """Handles ``ftrain stop``: asks the coordinator to save and stop the whole job.
 
-        This also applies while the node is being drained. If the job is already stopping or has
-        ended, the stop now counts as the user's, which changes the exit code. A host that
-        has not joined a job yet just exits.
+        It also notes that the user has stopped the job, which changes the exit code. Special cases:
+
+        - If this host's launch is already ending, only that note is made.
+        - A host that has not joined a job yet exits at once.
+        - A second call does nothing.
         """
         if self._scheduled.stopped_by_user:
             return
@@ -539,10 +546,10 @@ class JobSupervisor:
     # ------------------------------------------------------------------ the cloud's notices
 
     def _tell(self, text: str, data: SpotData) -> None:
-        """Sends news from the cloud's notice service to the coordinator, which reports it.
+        """Sends ``text``, news from the cloud's preemption service, for the coordinator to report.
 
-        For an early warning of a preemption, it also requests a checkpoint. The messages are queued
-        until this host has agents and a connection to the coordinator.
+        If ``data`` describes an early warning of a preemption, it also requests a checkpoint. The
+        messages are queued until this host has agents and a connection to the coordinator.
         """
         self._unsent.append(spot_notice(text, data))
         if data.status == "warning":
@@ -556,8 +563,10 @@ class JobSupervisor:
     def _preempt(self, notice: CloudNotice) -> None:
         """Handles a cloud's preemption notice: drains this node, or saves and stops the job.
 
-        It drains if the job can outlive this host, and has spares or is elastic. If no agent runs
-        here, the supervisor exits at once. A later notice can only bring the deadline forward.
+        It drains only if the job can go on without this host. For that, the job must have spares or
+        be elastic, and its coordinator must be on another host or be elected through etcd. If no
+        agent runs here, the supervisor exits at once. A second notice only moves the deadline, if
+        its own deadline is earlier.
         """
         self._exit_by_s = min(self._exit_by_s, notice.deadline_s)
         if self._notice is not None or self._processes.finished:
@@ -582,10 +591,10 @@ class JobSupervisor:
         self._processes.spawn(self._stop_limit(limit_s, failure))
 
     async def _repeat_notice(self, cause: str, *, stops_job: bool) -> None:
-        """Keeps telling the coordinator of the preemption and the time left, until the end.
+        """Tells the coordinator of the preemption and the time left, twice a second until the exit.
 
-        Once is not enough: the coordinator may be replaced, its ticks may lag, and the deadline may
-        come closer. ``stops_job`` is false if only this node is drained.
+        Once is not enough: the coordinator may be replaced, its count of the time may lag, and the
+        deadline may come closer. ``stops_job`` is false if only this node is drained.
         """
         node = self._job.config.launch.node_rank
         while not self._processes.finished:
@@ -618,9 +627,14 @@ class JobSupervisor:
     async def _follow_coordinator(self) -> None:
         """Keeps a connection to the coordinator and handles its messages, until the job is over.
 
-        It reconnects after a lost connection, and sends the pending messages again. While
-        disconnected, a host that joins exits if another host has recorded the job's end, and gives
-        up after a timeout. A failed authentication ends the launch.
+        After a lost connection, it reconnects and repeats its stop request and its reports of lost
+        agents. It ends this host's launch in three cases:
+
+        - The authentication fails.
+        - The coordinator is unreachable, and another host has recorded the job's end.
+        - The coordinator stays unreachable beyond a timeout.
+
+        The last two cases don't apply on the host that runs the job's only coordinator.
         """
         launch = self._job.config.launch
         identity = Identity(self._job.run_id, "front", launch.node_rank, os.getpid())
@@ -664,10 +678,14 @@ class JobSupervisor:
             pause_s = min(pause_s * 2, 0.5)
 
     def _recorded_end(self) -> RecordedEnd | None:
-        """Returns the job's end as another host has recorded it, or None if none is recorded.
+        """Returns the exit code and other facts that a host wrote to a file when the job ended.
 
-        If the user has stopped the job, it starts that stop on this host and also returns None, so
-        that this host still saves before it exits.
+        A host that can't reach the coordinator learns from this that the job is over. The result is
+        None in two cases:
+
+        - No such file is found in time. It is only read if the scheduler has given the job an id.
+        - The file says that the user stopped the job. This method then starts that stop on this
+          host, so that the host still saves before it exits.
         """
         end = self._scheduled.recorded_end()
         if end is not None and end.by_user:
@@ -716,9 +734,9 @@ class JobSupervisor:
     async def _give_up(self, outage: _Outage) -> None:
         """Ends this host's launch because the coordinator has stayed unreachable.
 
-        If snapshots and checkpoints are enabled, the agent first saves the newest snapshot together
-        with the other surviving nodes. The exit code is ``EXIT_SAVED`` if that succeeds, and
-        ``EXIT_FAILED`` otherwise. A spare takes its exit code from the other hosts.
+        If snapshots and checkpoints are enabled, the agent first writes the newest snapshot as a
+        checkpoint, together with the other surviving nodes. The exit code is ``EXIT_SAVED`` if that
+        succeeds, and ``EXIT_FAILED`` otherwise. A spare takes its exit code from the other hosts.
         """
         self._giving_up, config, code = True, self._job.config, EXIT_FAILED
         was_spare = False
@@ -748,19 +766,23 @@ class JobSupervisor:
         self._processes.finish(code)
 
     def _surviving_coordinator(self, outage: _Outage) -> str:
-        """Returns the name of another host whose coordinator still runs, or "" if there is none.
+        """Returns the name of another host whose status file says that its coordinator still runs.
 
-        It reads the hosts' status files, and counts only those from the second half of the outage.
+        Such a host shows that this one is only cut off, and that the job may go on. Only files that
+        were written in the second half of ``outage`` count. The result is "" if there is no such
+        host, or if the files can't be read in time.
         """
         age_s_max = (asyncio.get_running_loop().time() - outage.since_s) / 2
         node = self._job.config.launch.node_rank
         return briefly(partial(other_coordinator, self._directory.path, node, age_s_max), "")
 
     async def _members_exit_code(self, outage: _Outage) -> int:
-        """Waits for the other hosts to save and exit; returns the exit code for this spare.
+        """Waits for the other hosts to save and exit, and returns the first one's exit code.
 
-        The code comes from their status files. If it can't be learned, the result is ``EXIT_SAVED``
-        (75), because a spare has lost nothing and may be launched again.
+        A spare calls this when the coordinator is gone, and exits with the result. The code comes
+        from the hosts' status files. The result is ``EXIT_SAVED`` (75) if they don't give it, if
+        this host is told to stop, or if a coordinator still runs elsewhere. A spare has lost
+        nothing, and may be launched again.
         """
         # This host reports its own end first, so that spares don't wait for each other.
         self._status.end(EXIT_SAVED, "", job_over=False)
@@ -791,8 +813,9 @@ class JobSupervisor:
         """Handles the answer to this host's join request, and starts the agent if none runs yet.
 
         The launch fails with a usage error if the coordinator has refused the host, or if the check
-        of the checkpoint directory fails. If the coordinator has sent a ``bucket``, it is told
-        whether this host shares its directory.
+        that this host sees the job's checkpoint directory fails. ``bucket`` describes the job's
+        object store, if it has one. In that case the coordinator is told whether this host sees the
+        directory.
         """
         why = answer.refused
         # The directory is checked only if this host has not joined this launch before.

@@ -64,8 +64,8 @@ def find_generators(
 
     ``roots`` are (name, object) pairs, and ``skipped`` has the ids of objects to ignore. The result
     maps each generator's id to (name, generator), where the name is that of the root or global that
-    leads to it. The default generators are left out, since every snapshot holds them. The search is
-    bounded, so it may miss generators.
+    leads to it. The default generators of Python, NumPy and torch are left out, since every
+    snapshot holds them. The search is bounded, so it may miss generators.
     """
     numpys: Any = np.random  # numpy's type stubs lack get_bit_generator
     defaults = vars(random).get("_inst"), numpys.get_bit_generator(), torch.default_generator
@@ -86,10 +86,11 @@ class _Search:
         self._ignored = {id(FunctionType)}  # the types of globals that are not followed
 
     def library_globals(self) -> Iterator[tuple[str, Any]]:
-        """Yields ("module.name", value) for the globals of imported modules that need a search.
+        """Yields ("module.name", value) for the globals of imported modules, as roots to search.
 
-        It skips the packages in ``_NOT_SEARCHED``, values that were already seen, and values of
-        ignored types. Frameworks have over 50,000 globals, and most are left out by their type.
+        It skips the packages in ``_NOT_SEARCHED``, names that begin with ``__``, and values that
+        were already seen. It also skips functions, and types that the search is known not to look
+        into. That filter matters for speed, because frameworks have over 50,000 globals.
         """
         ignored, seen = self._ignored, self.seen
         for name in list(sys.modules):
@@ -102,9 +103,10 @@ class _Search:
                         yield f"{name}.{key}", value
 
     def follow(self, name: str, root: Any) -> None:
-        """Searches the objects that ``root`` refers to, and adds their generators to ``found``.
+        """Finds the generators that can be reached from ``root``, and adds them to ``self.found``.
 
-        Each generator is recorded with ``name``. The search is limited in depth and size.
+        Each is recorded with ``name``, the name of the root. Objects that an earlier call has seen
+        are skipped, and the search is limited in depth and size.
         """
         if not self._is_followed(root):
             return
@@ -134,11 +136,12 @@ class _Search:
 
 
 def _referents(value: Any, kind: _Kind) -> Iterator[Any]:
-    """Yields the objects that the search visits after ``value``.
+    """Yields the objects that ``value`` refers to, for the search to visit next.
 
-    These are a function's closure, a data loader's attributes other than its generator, or all that
-    any other object refers to. A large container yields nothing. ``gc.get_referents`` is used
-    because it also sees into objects that are implemented in C.
+    - For a function, these are the values in its closure.
+    - For a data loader, they are its attributes, except those with "generator" in their name.
+    - For a large container, there are none.
+    - For anything else, they come from ``gc.get_referents``, which also sees into C objects.
     """
     if kind is _Kind.FUNCTION:
         yield from closure_of(value).values()
@@ -171,8 +174,10 @@ def _kind_of(kind: type) -> _Kind:
 
 
 def state_holder(generator: Any) -> Any:
-    """Returns the object to hash for the state of a result of :func:`find_generators`.
+    """Returns the object that the restart check hashes to compare the state of ``generator``.
 
-    That is the generator itself, or the dict of its attributes if it is a library's RNG tracker.
+    For a generator of Python, NumPy or torch, that is the generator itself. The search also finds a
+    library's *RNG trackers*, objects that hold generators' states. For a tracker, the result is the
+    dict of its attributes.
     """
     return generator if issubclass(type(generator), GENERATORS) else attributes(generator)

@@ -8,12 +8,15 @@ This file uses these terms:
 
 - An *entry* is one value of the inventory. Its *label* names it in the same way in every process.
 - A *look* (``Look``) is the collection of the script's variables and its objects' attributes at one
-  step boundary. Its keys are pairs of a *home* (a scope, or an owning object's id) and a name.
-- A *reading* (``Reading``) is the result of hashing one value. Of a tensor, it hashes a *sample* of
-  the elements, which may have to be copied from a GPU.
+  step boundary. Its keys are pairs of a *home* and a name. The home of a variable is its scope, and
+  that of an attribute is the id of its *owner*, the object that has it.
+- To *read* a value is to hash it, and the result is a *reading* (``Reading``). Of a tensor, only a
+  *sample* of the elements is hashed, which may have to be copied from a GPU.
+- A *row* is what a snapshot stores for an entry: the digests of its label, of its value, and of its
+  value at the process's first step. A *packed* row has been converted to bytes.
 - The *allowance* limits the hashing for one inventory. It is counted in *units* of work.
-- A *run* (``Run``) is a group of consecutive values whose digests are cached until its ``Watch``
-  notices a change. It is unrelated to ``RunState``, the registered training state.
+- A *run* (``Run``) is a group of consecutive values whose rows are cached until its ``Watch``
+  notices a change. An argument ``run: RunState`` is unrelated: it is the state that ftrain saves.
 """
 
 from __future__ import annotations
@@ -105,7 +108,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """Holds one entry of the inventory in a snapshot, which another process has taken.
+    """Holds the digests of one entry, as the process that took the snapshot has stored them.
 
     ``digest`` is the value's digest at the snapshot. ``first`` is its digest when that process
     began its first step, or 0 if the entry did not exist then.
@@ -139,15 +142,16 @@ def label_digest(label: str) -> int:
 
 
 def short_digest(reading: Reading) -> int:
-    """Returns the reading's digest, cut to 32 bits. It is never 0, which stands for no value.
+    """Returns the reading's digest, cut to 32 bits. The call may wait for a GPU.
 
-    That is too short to confirm a guessed secret for certain. The call may wait for a GPU.
+    The result is never 0, because 0 stands for an absent value. If the value is a secret, such as a
+    password, 32 bits are too few to confirm a guess of it for certain.
     """
     return reading.digest & 0xFFFFFFFF or 1
 
 
 def digest_of(value: Any) -> int:
-    """The digest that an inventory entry for ``value`` would have."""
+    """Returns the 32-bit digest that an inventory would store for ``value``."""
     return short_digest(Walker((), _BUDGET).of(value))
 
 
@@ -189,7 +193,10 @@ class Pending:
 
     @property
     def gpus(self) -> set[torch.device]:
-        """The GPUs that :meth:`entries` waits for."""
+        """Returns the GPUs that this inventory's tensor samples are copied from.
+
+        :meth:`entries` has to wait for those copies.
+        """
         pairs = (row[1:] for row in self.rows if not isinstance(row, bytes))
         samples = {one.sample for pair in pairs for one in pair if one is not None}
         return {gpu for sample in samples if sample is not None for gpu in sample.gpus}
@@ -213,13 +220,17 @@ class _Digests:
 class _Entries:
     """Turns the values of a look into entries, and hashes them. The constructor does the work.
 
-    The results are in ``entries`` and ``readings``. A value that is unchanged in the cache
-    ``earlier`` is not read; its packed rows go to ``unchanged`` instead.
+    The results are in ``entries`` and ``readings``. Values that have not changed since they were
+    cached in ``earlier`` are not hashed again; their packed rows go to ``unchanged`` instead.
 
-    The allowance goes first to the models' structure and settings, and to ``session.state``. Next
-    come the first ``near`` values of the look, which belong to the loop and the registered objects.
-    Then come the models' library objects, and the rest in the order of the search. An unchanged
-    value is charged as if it were read, so what is left out does not depend on the cache.
+    The allowance may run out, so values are hashed in the order of their importance:
+
+    1. The models' structure and settings, and ``session.state``.
+    2. The first ``near`` values of the look, which belong to the loop and the registered objects.
+    3. The attributes of library objects that the models hold, such as a config.
+    4. The rest of the look.
+
+    A cached value is charged to the allowance too, so the cache does not affect what is left out.
     """
 
     def __init__(self, look: Look, run: RunState, earlier: Runs[_Digests], near: int) -> None:
@@ -253,10 +264,10 @@ class _Entries:
             walker.take_sample()
 
     def remember(self, rows: list[_Row]) -> None:
-        """Caches the packed rows of the runs that were just read, for the next inventory.
+        """Caches the rows of the runs that were just hashed, so the next inventory can reuse them.
 
-        ``rows`` must begin with one row for each of :attr:`entries`. A run with samples of tensors
-        is not cached.
+        ``rows[i]`` must be the row of ``self.entries[i]``; further rows are ignored. A run with
+        samples of tensors is not cached.
         """
         for run, span in self._new:
             if not any(now.sample or (first and first.sample) for _, now, first in rows[span]):
@@ -270,10 +281,11 @@ class _Entries:
         return fits and then.context == self._context(then.homes, run.watch)
 
     def _context(self, homes: set[Any], watch: Watch) -> list[object]:
-        """Returns what a run's entries depend on besides the values themselves.
+        """Returns the facts, besides the values, that must not change while a run is cached.
 
-        That is the labels of their owners, and which of the objects belong to the loader, are
-        restored or are skipped. A cached run is valid only while this result stays equal.
+        ``homes`` are the homes of the run's values, and ``watch`` knows the objects inside the
+        values. The facts are the owners' labels, and which of those objects belong to the data
+        loader, are set by a restore, or are skipped in hashing.
         """
         look = self._look
         labels = [look.owners[home].label for home in homes if type(home) is not str]
@@ -281,10 +293,11 @@ class _Entries:
         return [labels, homes & look.data, *(watch.objects & one for one in sets)]
 
     def _add_from(self, start: int) -> int:
-        """Reads the look's values from index ``start``; returns the index at which to continue.
+        """Hashes the look's next values, from index ``start``; returns the index to continue at.
 
-        It reads a whole run and notes it for :meth:`remember` if the values can be cached, and
-        otherwise one value.
+        If the values from ``start`` on can be cached, it hashes a whole run of them, and notes the
+        run for :meth:`remember`. Otherwise it hashes one value. It stops early if the inventory has
+        reached its maximum number of entries.
         """
         stop, first = self._runs.extent(self._keys, start, self._fits), len(self.entries)
         watch, left_out = None, len(self.left_out)
@@ -304,10 +317,14 @@ class _Entries:
         return stop
 
     def _add(self, entries: Iterable[Entry]) -> int:
-        """Hashes and records the entries of one value; returns the units of work that it took.
+        """Hashes the entries of one value, and returns the units of work that this took.
 
-        It stops at an entry that exceeds a limit. The labels of that entry, and of any entry that
-        the allowance did not suffice for, go to ``left_out``.
+        Each entry is appended to ``self.entries`` and its reading to ``self.readings``, except
+        that:
+
+        - If the allowance does not suffice for an entry, its label goes to ``left_out`` instead.
+        - If there are too many entries, or this value has taken too much work, the next entry's
+          label goes to ``left_out``, and the value's remaining entries are dropped.
         """
         units, units_max = 0, self._allowance.work_for_one_value()
         for count, entry in enumerate(entries):
@@ -359,10 +376,11 @@ class Inventory:
         self._modules_digest = 0
 
     def take(self, run: RunState) -> Taken:
-        """Reads all values now, without using cached digests, and returns the inventory.
+        """Returns an inventory with the live values, to be compared with a snapshot's inventory.
 
-        Only the variables that existed at the first inventory are included. A variable that first
-        appears inside the loop must be assigned there before it is read, or a restart would fail.
+        It hashes all values now, and uses no cached digests. Of the variables on the stack, it
+        includes only those that existed at the first inventory. The loop must assign any newer
+        variable before it reads it, or a restart would fail.
         """
         return self._take(run, anew=self._variables is not None)[0]
 
@@ -375,11 +393,13 @@ class Inventory:
         return self._take(run, anew=False)[1]
 
     def _take(self, run: RunState, *, anew: bool) -> tuple[Taken, Pending]:
-        """Takes an inventory, and returns it both with live values and as rows for a snapshot.
+        """Takes an inventory, and returns it twice: with live values, and as a snapshot's rows.
 
-        With ``anew``, the caches are bypassed. Without it, the :class:`Taken` lacks the entries
-        whose digests came from the cache. The first call also fixes which variables, generators and
-        layers with buffers are included, and hashes the command and the source files.
+        If ``anew`` is true, every value is hashed again. If it is false, unchanged values come from
+        the cache, and are missing from the :class:`Taken`.
+
+        The first call also decides which variables, random number generators and layers' buffers
+        all later inventories include. It alone hashes the command line and the source files.
         """
         with torch._C.DisableTorchFunction():
             look = look_at(run, self._variables, INSTANCES_MAX)
@@ -429,10 +449,10 @@ class Inventory:
                     yield Entry(f"{BUFFER}{path}.{name}", Role.BUFFER, value, key)
 
     def _note_unstorable(self, found: _Entries) -> None:
-        """Notes the labels of values that have changed into something ``ftrain.keep`` can't save.
+        """Notes which labels' values have changed into something ``ftrain.keep()`` can't save.
 
-        The snapshot carries these labels. A restarted process has only the initial value, which may
-        not show that keeping it would fail.
+        Each snapshot carries these labels. A restarted process sees only a value's initial form, so
+        it could not tell by itself that ``ftrain.keep()`` would fail for that value.
         """
         for entry, now in zip(found.entries, found.readings, strict=True):
             first = self._first.get(entry.label)
@@ -444,10 +464,12 @@ class Inventory:
                 self._unstorable.discard(entry.label)
 
     def _forget_if_outdated(self, look: Look) -> None:
-        """Drops the caches if the names of saved values, or the imported modules, have changed.
+        """Drops the cached search results and digests if they may no longer be valid.
 
-        Values are saved by name through ``ftrain.keep()``, or as a trainer's attributes. Of the
-        changes in ``sys.modules``, only the import of a new library leaves the caches valid.
+        That is so if either of these has changed since the last inventory:
+
+        - Which variables and attributes ftrain saves, through ``ftrain.keep()`` or for a trainer.
+        - ``sys.modules``, in any way other than by the import of a new library module.
         """
         kept, before = [set(KEPT.names), look.covered], self._modules
         outdated, self._kept = kept != self._kept, list(kept)
@@ -471,11 +493,12 @@ class Inventory:
         self._constants = [(Entry(k, Role.PROGRAM, None), walker.of(v)) for k, v in program.items()]
 
     def _find_generators(self, look: Look, run: RunState, known: set[int]) -> None:
-        """Makes an entry for each random number generator that no other entry covers.
+        """Adds an entry to ``_generators`` for each random number generator that has no entry yet.
 
-        ``known`` has the ids of the generators that are covered. The loader's are left out too.
-        Each label is made from the generator's state at this first inventory. So an unseeded
-        generator has another label in each process, and is never compared.
+        It runs once, at the first inventory. It skips the data loader's generators, and the ids in
+        ``known``, which were hashed as a part of another entry. A generator's label is a digest of
+        its present state. So an unseeded generator has a different label in each process, and is
+        never compared.
         """
         roots = [(name, value) for (_, name), value in look.values.items()]
         roots += (*run.training.objects.items(), *run.training.optimizers.items())
@@ -495,8 +518,8 @@ class Inventory:
 def _skipped(look: Look) -> set[int]:
     """Returns the ids of the objects that are not hashed when another value refers to them.
 
-    These are the objects that a restore sets, the data loader, and the plain objects whose
-    attributes have entries of their own.
+    These are the objects that a restore sets, the data loader, and owners such as a config object,
+    whose attributes have entries of their own.
     """
     whole = torch.nn.Module | torch.optim.Optimizer | type | FunctionType
     split = (key for key, one in look.owners.items() if not issubclass(type(one.value), whole))
@@ -504,9 +527,10 @@ def _skipped(look: Look) -> set[int]:
 
 
 def _layers_with_buffers(run: RunState) -> Iterator[tuple[str, weakref.ref[torch.nn.Module]]]:
-    """Yields (path, weak reference) for each framework layer that has non-persistent buffers.
+    """Yields (path, weak reference) for the models' layers that have non-persistent buffers.
 
-    Layers of other classes are left out, because the look has their buffers as attributes.
+    Only layers whose class is from a framework, such as torch or transformers, are yielded. The
+    buffers of all other layers are already in the look.
     """
     for name, model in run.training.models.items():
         for path, layer in model.named_modules(prefix=name):
@@ -552,10 +576,11 @@ def _split(entry: Entry, depth: int) -> Iterator[Entry]:
 
 
 def _settings(look: Look) -> Iterator[Entry]:
-    """Yields entries for the layers' plain settings, such as dropout rates.
+    """Yields entries for the layers' attributes that are numbers, strings, bytes or None.
 
-    Each entry lists one attribute's values in all layers of one class. Layers whose attributes are
-    already in the look are left out. A last entry holds the ``training`` flags of all layers.
+    There is one entry for each class and attribute: for example, ``Dropout.p`` lists the rates of
+    all dropout layers. Layers whose attributes are already in the look are left out. A last entry
+    holds the ``training`` flags of all layers.
     """
     found: dict[tuple[type, str], list[Any]] = defaultdict(list)
     for layer in look.layers:

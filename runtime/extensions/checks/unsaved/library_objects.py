@@ -1,8 +1,11 @@
-"""Finds the plain objects of libraries that the registered models hold, and their attributes.
+"""Finds the *library objects* that the models' layers hold, and collects their attributes.
 
-An example is a model's config object. The state of such objects is in no ``state_dict``, and the
-script's source says nothing about it. The code calls them *holders*. Their attributes are added to
-a *look* (``Look``), which is the collection of the script's values at one step boundary.
+A library object, or *holder* in the code, is a library's ordinary Python object, such as a model's
+config. Layers, tensors and optimizers don't count.
+
+A library object's state is in no ``state_dict``, and the script's source does not show it, so a
+restart could lose that state unnoticed. Its attributes are therefore added to a *look* (``Look``),
+the collection of the script's values at one step boundary. ftrain's checks compare such looks.
 """
 
 from __future__ import annotations
@@ -65,8 +68,8 @@ _CLASSES_MAX = 1024
 class LibraryObjects:
     """Collects the attributes of the library objects that the models' layers hold.
 
-    The constructor notes which attributes of the layers in ``look`` hold such objects.
-    :meth:`add_to` searches only those attributes, and stops after about ``limit`` values.
+    The constructor notes once which attributes of the layers in ``look`` hold library objects. Each
+    call of :meth:`add_to` then searches only there, and collects about ``limit`` values at most.
     """
 
     def __init__(self, look: Look, limit: int) -> None:
@@ -83,8 +86,8 @@ class LibraryObjects:
     def add_to(self, look: Look) -> bool:
         """Adds library objects to ``look.held_objects``, and their attributes to ``look.held``.
 
-        Objects that a restore sets or that ``ftrain.keep()`` saves are skipped. Returns False if
-        the limit was exceeded, so that values may be missing.
+        Objects that a restore sets or that ``ftrain.keep()`` saves are skipped. Returns True if all
+        values fitted, and False if there were too many, so that some may be missing.
         """
         seen: set[int] = set()
         self._left = Budget(items=_PARTS_PER_VALUE * self._limit)
@@ -152,10 +155,10 @@ def _has_plain_instances(kind: type) -> bool:
 
 
 def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
-    """Returns (".name", name, value) for each attribute of a library object.
+    """Returns (".name", name, value) for each attribute of the library object ``one.value``.
 
-    Attributes that ``save_pretrained()`` sets are left out, and the number of attributes is
-    limited.
+    Attributes that Hugging Face's ``save_pretrained()`` writes to a config are left out. At most
+    ``PARTS_MAX`` attributes are taken; if there are more, the object is noted in ``look.left_out``.
     """
     skipped = _SET_BY_SAVING.get(module_of(type(one.value)).partition(".")[0], ())
     found = look.first_parts(attributes(one.value, PARTS_MAX + 1), one.path)
@@ -163,9 +166,11 @@ def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
 
 
 def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
-    """Returns (subscript, "", item) for the first items of a container that have a plain key.
+    """Returns (subscript, "", item) for the first items of the container ``value``.
 
-    The subscript is text such as ``[0]``. The empty name gives the form of :func:`_attributes`.
+    The subscript is text such as ``[0]``. Items are left out unless their key is a number, a
+    string, bytes or None. The "" stands where :func:`_attributes` has an attribute's name, so that
+    the caller can treat both results alike.
     """
     _, pairs = keyed_items(value, _BUDGET.width)
     return ((subscript(k, at), "", part) for at, (k, part) in enumerate(pairs) if is_atom(k))
@@ -174,10 +179,10 @@ def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
 def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:
     """Returns the Python modules that define the classes of changed library objects.
 
-    ``changed`` has the keys of the changed values, and the result maps module names to their
-    globals. Only objects that a layer of the script's own class holds count. The caller analyses
-    the source of these modules, to learn whether the layer uses the changed values only for
-    logging.
+    ``changed`` has the look's keys of the values that have changed, and the result maps module
+    names to their globals. An object counts only if the script defines the class of the layer that
+    holds it. The caller analyses the source of these modules, to learn whether the layer uses the
+    changed values only for logging.
     """
     found: dict[str, Mapping[str, Any]] = {}
     for held in (look.held_objects[key[0]] for key in changed if key in look.held):

@@ -4,10 +4,13 @@ The search starts from a *look* (``Look``), the collection of the script's varia
 objects' attributes at one step boundary. It adds what they lead to: objects inside containers and
 other objects, closures, class attributes, hooks, and the globals of the script's other modules.
 
-An *owner* is an object whose attributes are in the look. To *visit* an object is to examine its
-*parts*, which are its items or attributes, and to queue them. The results of a *run* of consecutive
-visits are cached. A later search replays them, unless the run's ``Watch`` notices that one of the
-objects has changed.
+An *owner* is an object whose attributes are in the look, and a *label* is the text that names an
+object. To *visit* an object is to queue its *parts*, which are its items or attributes, for visits
+of their own. A *budget* limits the number of visits and parts in one search.
+
+A *run* is a group of consecutive visits whose results are cached. A later search *replays* the run:
+it applies those results and makes no visits. The run's ``Watch`` prevents that if one of the
+visited objects has changed.
 """
 
 from __future__ import annotations
@@ -101,8 +104,8 @@ _Place = tuple[int, int, tuple[str, str] | None, str, tuple[int, str] | None, st
 class Visits:
     """Records the effects of a run of visits, so that a later search can replay them.
 
-    Objects are stored as indices into the list that ``Watch.parts`` returns, so that the cache does
-    not keep them alive.
+    The effects are the objects that were queued, and the values and owners that the look gained.
+    Each object is stored as an index into ``Watch.parts()``, so that the cache keeps nothing alive.
     """
 
     # The visits looked up the keys ``asked`` in the set of seen objects. The keys ``known`` were
@@ -122,7 +125,8 @@ class Visits:
 class Reach:
     """Adds to ``look`` the values and owners that can be reached from the values already in it.
 
-    It keeps its own queue instead of a ``Walk``, because it records and replays spans of the queue.
+    :meth:`search` does the work. It has its own queue, and does not use the general traversal
+    ``Walk``, because it caches and replays sections of the queue.
 
     Args:
         earlier: the cache of earlier searches, or None to use no cache. A cached visit is made
@@ -157,10 +161,11 @@ class Reach:
     def search(self, registered: Mapping[str, Any]) -> None:
         """Runs the search, and adds what it finds to the look.
 
-        It starts from the look's values, the ``registered`` objects (by name), the data loader and
-        the layers' hooks. It goes breadth first, so that a limit leaves out what is farthest from
-        the training loop. If the search stops at a limit, ``complete`` becomes false, and the
-        labels of the unvisited objects go to ``look.left_out``.
+        It starts from the look's values, the data loader, the hooks of the models' layers, and
+        ``registered``, which maps names to the optimizers and other objects that ftrain saves. It
+        goes breadth first, so that a limit leaves out what is farthest from the training loop. If
+        the search stops at a limit, ``complete`` becomes false, and the labels of the unvisited
+        objects go to ``look.left_out``.
         """
         look = self._look
         for (home, name), value in list(look.values.items()):
@@ -216,8 +221,9 @@ class Reach:
     def _visit_from(self, start: int) -> int:
         """Visits queued objects from index ``start``; returns the index at which to continue.
 
-        It visits a whole run and caches the result if it can, and otherwise visits one object. At a
-        limit, it stops and sets ``complete`` to false.
+        If the objects from ``start`` on can be cached, it visits a whole run of them and caches the
+        results. Otherwise it visits one object. If the budget is spent or the look has too many
+        values, it stops early and sets ``complete`` to false.
         """
         look, queue, places = self._look, self._queue, self._places
         stop = self._runs.extent(places, start, lambda at: self._way(queue[at]) is not _Way.LAYERS)
@@ -253,9 +259,11 @@ class Reach:
         return stop
 
     def _watch(self, objects: list[Any]) -> Watch | None:
-        """Returns a ``Watch`` that notices changes to anything that visits to ``objects`` read.
+        """Returns a ``Watch`` that tells whether the cached visits to ``objects`` are outdated.
 
-        The result is None if that can't be watched, for example because it has too many parts.
+        It watches what those visits read, such as a list's items or a function's closure. The
+        result is None if the objects can't be watched, for example because they have too many
+        parts.
         """
         views: dict[int, set[View]] = defaultdict(set)
         namespaces: set[int] = set()
@@ -361,9 +369,10 @@ class Reach:
                 self._add_part(owner, f".{name}", part, depth + 1)
 
     def _first(self, parts: Mapping[str, Any], label: str) -> Collection[tuple[str, Any]]:
-        """Returns up to ``PARTS_MAX`` (name, value) pairs of ``parts``, and charges the budget.
+        """Returns the first ``PARTS_MAX`` (name, value) pairs of ``parts``.
 
-        If there are more, ``label`` is added to the look's ``left_out``.
+        The pairs count against the budget. ``label`` names the object that has these parts. If it
+        has more parts than that, ``label`` is added to ``look.left_out``.
         """
         first = self._look.first_parts(parts, label)
         self._left.items -= len(first)
@@ -377,11 +386,13 @@ class Reach:
                 self._add_part(owner, f".{name}", part, depth)
 
     def _code(self, owner: Owner, depth: int) -> None:
-        """Visits a function, a method, a class or a similar object, and queues what it holds.
+        """Visits ``owner.value``, a function, method, class or the like, and queues its parts.
 
-        The data in a function or a class, such as closure variables and class attributes, also
-        becomes values of the look. That excludes the closure of a function whose enclosing scope is
-        on the stack. Classes of libraries, and values that ``ftrain.keep()`` saves, are skipped.
+        Data such as a function's closure variables and a class's attributes is also added to the
+        look's values. A function's data is not added if the enclosing function is still on the
+        stack, because the look has that function's variables already. Classes of libraries, and
+        values that ``ftrain.keep()`` saves, are skipped. ``depth`` is the parts' distance from the
+        search's start.
         """
         value, look = owner.value, self._look
         is_class, is_function = issubclass(type(value), type), type(value) is FunctionType

@@ -57,10 +57,14 @@ _INSIDE_ITEMS_MAX = 32
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
     """Returns a look with the calling script's variables and the attributes of its objects.
 
-    The objects are the registered ones, and the namespaces and plain objects of the script that the
-    variables hold. Values that ``ftrain.keep()`` saves are left out. If ``variables`` is given,
-    only the variables with those (scope, name) keys are taken. ``instances`` limits the number of
-    objects of one class whose attributes are taken.
+    Attributes are taken from the registered objects, and from variables that hold a namespace or an
+    instance of a script's class without ``state_dict``. Values that ``ftrain.keep()`` saves are
+    left out.
+
+    Args:
+        run: holds the registered objects.
+        variables: the (scope, name) keys of the only variables to take, or None to take all.
+        instances: the most objects of one class whose attributes are taken.
     """
     look = Look(KEPT.names, is_gathered_weight)
     watched = _registered(look, run)
@@ -83,11 +87,13 @@ def look_at(run: RunState, variables: Container[Key] | None = None, instances: i
 
 
 def _registered(look: Look, run: RunState) -> dict[int, Owner]:
-    """Records in ``look`` the models' layers, the loader, and the objects that a restore sets.
+    """Returns, by id, the registered objects and layers whose attributes may be unsaved state.
 
-    Returns, by id, the owners whose attributes should be examined, because they may have state that
-    is not saved. These are the optimizers, the other registered objects, the models, the layers of
-    classes from outside the frameworks, and the objects that an attached trainer names.
+    These are the models, the optimizers, the other registered objects, the layers whose class is
+    not from a framework such as torch, and the objects that ``ftrain.attach`` lists for a trainer.
+
+    It also fills in ``look``: the models' layers, the data loader, and the ids of the objects that
+    a restore sets.
     """
     training, watched = run.training, dict[int, Owner]()
     for name, one in (*training.optimizers.items(), *training.objects.items()):
@@ -162,14 +168,18 @@ def is_driver(value: object) -> bool:
 
 
 def _each(objects: Iterable[Any]) -> Iterator[Any]:
-    """Yields each of ``objects``, followed by its first items if it is a container."""
+    """Yields each of ``objects``; a container is followed by its first ``_ITEMS_MAX`` items."""
     for one in objects:
         yield one
         yield from items(one, _ITEMS_MAX)[1]
 
 
 def _saved(run: RunState, layers: list[Module]) -> set[int]:
-    """The ids of the objects that a restore sets."""
+    """Returns the ids of the objects whose state a restore sets.
+
+    They include the registered objects, the models' ``layers`` and their parameters, the default
+    random number generators, ``session.state``, and objects that ``ftrain.keep()`` saves.
+    """
     training = run.training
     found: list[Any] = [torch.default_generator, vars(random).get("_inst"), *layers]
     found += (one for layer in layers for one in layer._parameters.values())
