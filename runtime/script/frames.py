@@ -1,8 +1,8 @@
 """Finds the script's frames on the calling thread's stack, and reads their variables.
 
-A *scope* is the name under which ftrain knows a set of variables in every process: the module's
-name for globals, and ``module:function`` for locals.  Callers must not keep a frame beyond their
-own call, because it keeps the script's tensors alive.
+A *scope* is a name for a set of variables that is the same in every process: the module's name for
+globals, and ``module:function`` for locals.  Don't store a frame, because it keeps the script's
+tensors alive.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ftrain.runtime.script.modules import is_scripts
 
 
 def callers() -> Iterator[FrameType]:
-    """Yield the current thread's frames, from the function that iterates this to the outermost."""
+    """Yield the frames of the current thread's stack, from the caller's own frame outwards."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         yield frame
@@ -25,10 +25,11 @@ def callers() -> Iterator[FrameType]:
 
 
 def script_frames() -> Iterator[FrameType]:
-    """Yield the frame with the training loop, and then the script's own functions that called it.
+    """Yield the frame that has the training loop, and then the script's own frames further out.
 
-    The first frame is the innermost one outside ftrain and ``contextlib``, even if it belongs to a
-    library.  Generators are skipped, because they only wrap the steps, as a progress bar does.
+    The loop is assumed to be in the innermost frame outside ftrain and ``contextlib``, even if that
+    frame is a library's.  Generators are skipped, because they only wrap the steps, as a progress
+    bar does.
     """
     is_first = True
     for frame in callers():
@@ -41,10 +42,11 @@ def script_frames() -> Iterator[FrameType]:
 
 
 def loop_frame() -> FrameType | None:
-    """Return the frame that iterates the generator which is running on this thread's stack.
+    """Return the frame that is iterating over the calling generator.
 
-    Call this from a generator such as ``Session.steps()``, or from a function that it calls.  Other
-    generators that wrap it are skipped.  The result is None if there is no such frame.
+    Called inside ``Session.steps()``, this gives the frame with ``for ... in session.steps()``.
+    Generators in between, such as a progress bar, are skipped.  The result is None if no generator
+    is running, or if only generators are further out.
     """
     has_met_generator = False
     for frame in callers():

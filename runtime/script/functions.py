@@ -26,18 +26,27 @@ _PARTIAL_FIELDS = ("func", "args", "keywords")
 
 @dataclass(frozen=True, slots=True)
 class Globals:
-    """Wraps the globals of a script's module where :func:`parts_of_code` returns them."""
+    """Holds the globals dict of one of the script's modules.
+
+    The wrapper lets code that walks through objects tell a module's globals from an ordinary dict.
+    """
 
     variables: Mapping[str, Any]
 
 
 def module_of_function(function: FunctionType) -> str:
-    """Return the name of the module with the function's code, even after ``functools.wraps``."""
+    """Return the name of the module in which the function's code is defined.
+
+    It reads the function's globals, because ``functools.wraps`` overwrites ``__module__``.
+    """
     return str(function.__globals__.get("__name__"))
 
 
 def defining_module(value: object) -> str:
-    """Return the name of the module with a callable's code; "" if it has no Python globals."""
+    """Return the name of the module in which a function or method is defined.
+
+    The result is "" for a value without ``__globals__``, such as a class or a builtin.
+    """
     return str(getattr(value, "__globals__", {}).get("__name__", ""))
 
 
@@ -47,9 +56,10 @@ def own_scope(function: FunctionType) -> str:
 
 
 def closure_scope(function: FunctionType) -> str:
-    """Return the scope of the function's closure, as ``module:enclosing function``.
+    """Return the scope that the function's closure variables come from: ``module:outer``.
 
-    For a function that is not nested in another, the result is ``module:``.
+    ``outer`` is the enclosing function.  For a function that is not nested, the result is
+    ``module:``.
     """
     outer = function.__code__.co_qualname.rpartition(".<locals>.")[0]
     return f"{module_of_function(function)}:{outer}"
@@ -75,7 +85,7 @@ def globals_of_function(function: FunctionType) -> dict[str, Any]:
 
 
 def mentioned_names(function: FunctionType) -> tuple[str, ...]:
-    """The globals and attributes that the function's own code names, without inner functions."""
+    """The names of the globals and attributes that the function uses, not counting nested code."""
     return function.__code__.co_names
 
 
@@ -89,10 +99,10 @@ def local_names_of(value: Any) -> tuple[str, ...]:
 
 
 def with_variables(function: FunctionType, values: Mapping[str, Any]) -> FunctionType:
-    """Return a copy of the function in which the variables named in ``values`` have those values.
+    """Return a copy of the function that sees ``values`` in place of closure variables or globals.
 
-    A name replaces the closure variable of that name if there is one, and otherwise a global.  The
-    original function and its module are not changed.
+    Each key replaces the closure variable of that name if there is one, and otherwise the global.
+    The original function and its module are not changed.
     """
     cells = closure_cells(function)
     closure = (CellType(values[name]) if name in values else cell for name, cell in cells.items())
@@ -114,10 +124,11 @@ def code_name(value: Any) -> str:
 def parts_of_code(value: Any) -> dict[str, Any]:
     """Return the values that a class, function, method or partial holds, by name.
 
-    A method holds its object and its function, and a partial its function and arguments.  A class
-    holds the members that the script's own classes define, without the dunder names.  A function of
-    the script holds its globals, attributes, defaults and closure.  For a library's function, only
-    ``__wrapped__`` is returned, if it has that.
+    - A bound method: its object and its function.
+    - A partial: its function and arguments.
+    - A class: the members that the script defines in it or its bases, without dunder names.
+    - A function of the script: its globals (as one ``Globals``), attributes, defaults and closure.
+    - A library's function: only ``__wrapped__``, if it has that.
     """
     kind = type(value)
     if kind is MethodType:
@@ -167,10 +178,11 @@ def is_set_by_class(kind: type, name: str) -> bool:
 
 
 def may_call_inherited(function: FunctionType, method: str, others: Collection[str]) -> bool:
-    """Whether the function may call a base class's ``method``, or any method named in ``others``.
+    """Whether ``function`` may call a base class's ``method``, or any method named in ``others``.
 
-    The first means ``super().method`` or ``SomeClass.method`` in its bytecode.  For ``others``, any
-    use of the name counts.
+    It is True if the function's bytecode has ``super().method`` or ``SomeClass.method``, or uses a
+    name from ``others`` in any way.  This tells whether an override of a trainer's method still
+    runs the trainer's own loop.
     """
     variables = function.__globals__ | closure_of(function)
     for code in code_in(function.__code__):
@@ -184,7 +196,10 @@ def may_call_inherited(function: FunctionType, method: str, others: Collection[s
 
 
 def runs_script_code(kind: type, *names: str) -> bool:
-    """Whether one of ``names`` is a method or property of the class that the script has written."""
+    """Whether the class ``kind`` has a method or property in ``names`` that the script defines.
+
+    For each name, only the definition that an instance would use counts.  A library's gives False.
+    """
     for name in names:
         definers = (base for base in classes(kind) if name in class_members(base))
         member = class_members(next(definers, object)).get(name)
@@ -194,9 +209,10 @@ def runs_script_code(kind: type, *names: str) -> bool:
 
 
 def view_function(function: FunctionType) -> Collection[Any]:
-    """Return a function's code, globals dict, defaults, attributes and closure as a flat list.
+    """Return the objects that make up a function, as a flat list.
 
-    A caller compares this list with an earlier one to notice that one of the objects was replaced.
+    They are its code, its globals dict, its defaults, its attributes and its closure.  A caller
+    compares the list with an earlier one, to notice that one of these objects was replaced.
     """
     variables = function.__globals__
     parts = [function.__code__, variables, variables.get("__name__")]

@@ -46,9 +46,10 @@ def without_job_ids(text: str, ids: Collection[str], mask: str = MASK) -> str:
 
 
 def differs_by_job_id(before: str, now: str, ids: Collection[str]) -> bool:
-    """Whether the texts differ, but only where ``now`` contains one of this job's ``ids``.
+    """Whether ``before`` and ``now`` are the same text except for a job id.
 
-    In those places, ``before`` must have something that looks like another job's id.
+    ``ids`` are the current job's.  With the id "42", "out/17" and "out/42" give True.  Equal texts
+    give False.
     """
     pieces = without_job_ids(now, ids, "\0").split("\0")
     # Another id has the form of this one: a number, or else any name.
@@ -58,10 +59,11 @@ def differs_by_job_id(before: str, now: str, ids: Collection[str]) -> bool:
 
 
 def command_digests(arguments: Sequence[str]) -> tuple[str, str]:
-    """Return two digests of a script's arguments, of which at least one survives a requeue.
+    """Return two digests of a script's arguments, to recognize the command after a requeue.
 
-    Both ignore time stamps and the values of options such as hosts and ports.  The first also
-    ignores job ids.  The second keeps them, since a setting may happen to equal a job id.
+    The first digest ignores this job's ids, which a requeue may change.  The second keeps them, in
+    case a setting only happens to equal a job id.  Both ignore time stamps and the values of
+    options such as hosts and ports.  Two commands are the same if they share a digest.
     """
     text = _lasting_text(arguments)
     return _digest(without_job_ids(text, job_ids())), _digest(text)
@@ -88,5 +90,9 @@ def _lasting_text(arguments: Sequence[str]) -> str:
 
 
 def _digest(text: str) -> str:
-    """Return a 32-bit hash of ``text``: too short to confirm a guessed secret for certain."""
+    """Return a 32-bit hash of ``text`` in hexadecimal.
+
+    It is short on purpose: the text may contain a secret, and so short a hash can't prove that a
+    guess of the secret is right.
+    """
     return hashlib.sha256(ascii(text).encode()).hexdigest()[:8]

@@ -1,13 +1,13 @@
-"""Finds the library imports that a script executes before anything else, without running it.
+"""Finds the library imports at the start of a script, without running the script.
 
-The fork server may run these ahead of the script, because nothing that precedes them can affect
-them.  The scan follows imports into the script's own modules.  It *ends*, which means that it
-collects no more statements, at the first statement that could affect an import: anything but an
-import, a definition, or a constant assigned to an environment variable.
+The fork server can run these imports in advance, because nothing before them affects them.  The
+*scan* reads the statements in order, and follows imports into the script's own modules.  It *ends*
+at the first statement that could affect a later import: anything but an import, a definition, or a
+constant assigned to an environment variable.
 
-The script's modules after that point are still searched for imports and for writes to the
-environment.  They matter only for imports that the server would move ahead of them.  An editable
-install has hundreds of modules, so they are read on demand.
+The rest of the script's code is still *searched* for top-level imports and for writes to the
+environment, so that the fork server can tell what else is safe to import early.  An editable
+install has hundreds of modules, so that search is done on demand, one file at a time.
 """
 
 from __future__ import annotations
@@ -68,10 +68,10 @@ class SetVariable:
 
 @dataclass(slots=True)
 class ScriptImports:
-    """What a :class:`ScriptScanner` has found.
+    """What a scan has found: the statements to run in advance, and facts about the other code.
 
-    ``statements`` is complete after the scanner's ``start()``.  The other fields are complete only
-    once its ``advance()`` has returned False.
+    ``statements`` is complete after ``ScriptScanner.start()``.  The other fields are complete only
+    once ``ScriptScanner.advance()`` has returned False.
     """
 
     # The fork server may run these statements in advance.  They are in the script's order.
@@ -115,8 +115,8 @@ class ScriptScanner:
     def start(self) -> None:
         """Fill ``found.statements`` with the statements that the fork server may run in advance.
 
-        It then reads more of the script's modules, nearest first and up to a size limit, so that
-        the files they import are in ``found.files`` and edits to them can be noticed.
+        It then parses more of the script's own modules, up to a size limit, to list the script's
+        files in ``found.files``.  That list is used to notice edits.
         """
         if self._is_module:
             self._follow_main_module(self._target)
@@ -126,9 +126,10 @@ class ScriptScanner:
             self._read(*self._unread.popleft())
 
     def advance(self) -> bool:
-        """Parse or search one more of the script's files, and return True.
+        """Parse or search one more of the script's files, to add to ``found``, and return True.
 
-        If no file is left, it fills ``found.attributes`` and returns False: ``found`` is complete.
+        If no file is left, it fills ``found.attributes`` and returns False.  The result in
+        ``found`` is then complete.
         """
         if self._unread:
             self._read(*self._unread.popleft())
@@ -146,9 +147,11 @@ class ScriptScanner:
         return False
 
     def _search(self, tree: ast.Module) -> None:
-        """Record a file's writes to the environment, and the imported names it uses or patches.
+        """Search one parsed file, including its functions' bodies, and record three things.
 
-        The whole file is searched, including the bodies of its functions.
+        - The environment variables that it writes, except those set in ``found.statements``.
+        - The attributes of imported names that it uses, such as ``transformers.Trainer``.
+        - The packages that it patches, by assigning or deleting an attribute.
         """
         nodes = list(ast.walk(tree))
         aliases = dict(pair for node in nodes for pair in _aliases(node))
@@ -161,7 +164,7 @@ class ScriptScanner:
                 self.found.patched.add(patched_name.partition(".")[0])
 
     def _follow_main_module(self, name: str) -> None:
-        """Scan a module in the order in which ``python -m name`` runs it: its packages first."""
+        """Scan the files that ``python -m name`` runs: the parent packages, and then the module."""
         specs = list(_find_specs(f"{name}.__main__"))
         if self._own_package in _LIBRARY_PROGRAMS:
             package, self._own_package = self._own_package, ""
@@ -171,9 +174,10 @@ class ScriptScanner:
             self._follow_spec(spec, "__main__" if spec is specs[-1] else spec.name)
 
     def _follow_file(self, path: str, name: str, package: str) -> None:
-        """Add one of the script's own files to ``found.files`` and scan it, unless it is known.
+        """Add one of the script's own files to ``found.files``, and scan it as the module ``name``.
 
-        If the scan has ended, the file is only queued, because the order no longer matters.
+        A file that was added before is skipped.  If the scan has ended, the file is queued to be
+        read later.  ``package`` is the base for the file's relative imports.
         """
         if path in self._paths:
             return
@@ -237,16 +241,20 @@ class ScriptScanner:
             self.found.statements.append(statement)
 
     def _requires_own_code(self, library: str) -> bool:
-        """Whether ``library`` depends on a package that is the user's code and is not imported yet.
+        """Whether importing ``library`` may also import a package that is the user's own code.
 
-        An example is peft with a cloned transformers.  A fork server that imported the user's
-        package would have to be replaced, and import torch again.
+        An example is peft with a git clone of transformers.  Only declared requirements that are
+        not imported yet are checked.  The fork server should not import such a library: with the
+        user's code loaded, it would have to be replaced, and import torch again.
         """
         specs = (next(_find_specs(name), None) for name in _missing_requirements(library))
         return any(spec is not None and spec.origin and self._is_own(spec) for spec in specs)
 
     def _is_own(self, spec: ModuleSpec) -> bool:
-        """Whether a module is the user's code, as editable installs and trees on PYTHONPATH are."""
+        """Whether a module is the user's own code, and not an installed library.
+
+        Editable installs and folders on PYTHONPATH count as the user's.  ftrain never does.
+        """
         if spec.name == "ftrain":
             return False
         paths = [spec.origin] if spec.origin else list(spec.submodule_search_locations or ())
@@ -297,7 +305,11 @@ def _find_specs(name: str) -> Iterator[ModuleSpec]:
 
 
 def _missing_requirements(library: str) -> list[str]:
-    """The packages that a library always requires, and that are not imported yet."""
+    """Return the unconditional requirements of ``library`` that are not imported yet.
+
+    They come from its package metadata.  The list is also empty if there is no metadata, or if the
+    library itself is already imported.
+    """
     try:
         lines = [] if library in sys.modules else importlib.metadata.requires(library) or []
     except (ImportError, OSError, ValueError):  # it has no metadata under this name
@@ -337,7 +349,12 @@ def _constant_assignment(node: ast.stmt) -> SetVariable | None:
 
 
 def _is_definition(node: ast.stmt) -> bool:
-    """Whether a statement only binds names in its own module or class."""
+    """Whether a statement only defines names, and so can't affect a later import.
+
+    Examples are ``def``, ``class`` and ``SIZE = 8``; a docstring and ``pass`` count too.  The
+    result is False if the statement uses the environment or ``sys.modules``, or runs a call or a
+    decorator that is not known to be harmless.
+    """
     match node:
         case ast.Pass() | ast.Expr(ast.Constant()):
             return True

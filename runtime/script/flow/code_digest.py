@@ -1,8 +1,9 @@
 """Computes a digest of the script's code without its logging, and lists the values that it reads.
 
-A launch compares these with a saved run's, and an edit of the logging alone should not make it
-another experiment.  So *idle* statements are removed first: those that do nothing that training
-could see, such as a call that only logs or saves, or an ``if`` with only such calls in it.
+A launch compares the digest and those values with a saved run's, to tell whether it is the same
+experiment.  An edit of the logging alone should not matter, so *idle* statements are removed first.
+They do nothing that training could see: a call that only logs or saves, for example, or an ``if``
+with only such calls in it.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """The digest of a function or of loops without their logging, and the names that they use.
+    """A summary of some code without its logging: its digest, and the names that it reads and sets.
 
-    The digest is "" if nothing but logging was there.
+    The code is one function, or a frame's training loops.  The digest is "" if it only logs.
     """
 
     digest: str
@@ -69,7 +70,7 @@ class Code:
 
 @dataclass(frozen=True, slots=True)
 class RunningLoops:
-    """The training loops of a function or module that is on the stack."""
+    """The syntax nodes of the training loops in one running function or module."""
 
     # The module's name, followed by ":" and the qualified name if it is a function.
     scope: str
@@ -81,10 +82,12 @@ class RunningLoops:
 
 
 def code_of(function: FunctionType, *, released: bool = False, owner: object = None) -> Code | None:
-    """Returns the digest and the reads of a function; None if its source can't be read.
+    """Returns the digest of a function without its logging, and the variables that it reads.
+
+    The result is None if the function's source can't be read.
 
     Args:
-        released: recognize logging as version 0.5.0 did, to compare with its records.
+        released: recognize logging as ftrain 0.5.0 did, to compare with a run that it saved.
         owner: a method's ``self``, whose attributes may hold loggers.
     """
     nodes = definitions_of(function)
@@ -96,11 +99,13 @@ def code_of(function: FunctionType, *, released: bool = False, owner: object = N
 
 
 def running_loops(frame: FrameType, set_up_line: int) -> RunningLoops | None:
-    """Returns the training loop that the frame is in, with its other loops over a Session.
+    """Finds the training loops in the source of the frame's function or module.
 
-    Training loops are the outermost loops that don't contain ``set_up_line``, the frame's line when
-    the Session was created.  So a sweep's loop around the set-up does not count.  Returns None if
-    the frame is in no training loop.
+    These are the outermost loop that the frame is in now, and any other outermost loop there that
+    calls ``steps()``, ``epochs()`` or ``begin_step()``.  Returns None if the frame is in no loop.
+
+    ``set_up_line`` is the line that the frame was at when the Session was created.  Loops around
+    that line, such as a sweep's, are ignored.
     """
     tree = file_of(frame.f_code.co_filename).tree
     functions = [node for node in nodes_in(tree) if _is_function_at(node, frame)]
@@ -115,10 +120,14 @@ def running_loops(frame: FrameType, set_up_line: int) -> RunningLoops | None:
 
 
 def loops_of(frame: FrameType, set_up_line: int, *, released: bool = False) -> Code | None:
-    """Returns the digest and the reads of the frame's training loops; None if it is in none.
+    """Returns the digest of the frame's training loops without logging, and what they read.
 
-    :func:`running_loops` finds the loops, and explains ``set_up_line``.  With ``released``, logging
-    is recognized as version 0.5.0 did, to compare with its records.
+    The result is None if the frame is in no training loop.
+
+    Args:
+        set_up_line: the line that the frame was at when the Session was created.  Loops around
+            that line, such as a sweep's, are not training loops.
+        released: recognize logging as ftrain 0.5.0 did, to compare with a run that it saved.
     """
     loops = running_loops(frame, set_up_line)
     if loops is None:
@@ -153,10 +162,10 @@ def _is_over_session(loop: AnyLoop) -> bool:
 
 
 def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
-    """Removes the idle statements from ``nodes``, and returns the digest and reads of the rest.
+    """Returns the digest of ``nodes`` without their idle statements, and the variables they read.
 
-    ``names`` resolves the calls.  If it is None, logging is recognized by name, as in version
-    0.5.0.
+    ``names`` finds the function behind each call, to tell whether it only logs.  If ``names`` is
+    None, the words in the function's name decide that, as in ftrain 0.5.0.
     """
     is_idle = cache(partial(_is_idle, names=names) if names else _was_idle)
     pruner = _Pruner(is_idle)
@@ -172,8 +181,12 @@ def _without_logging(nodes: tuple[ast.AST, ...], names: Names | None) -> Code:
 def _is_idle(node: ast.stmt, names: Names) -> bool:
     """Whether a statement does nothing that training could see.
 
-    Of a compound statement such as ``if``, only the header is judged, and not the body.  An
-    assignment of a dict literal can be idle too; ``_Pruner`` checks whether the dict is read.
+    Only these kinds of statement can be idle:
+
+    - A call that only logs or saves.
+    - An ``assert``, ``if``, ``with``, ``try`` or ``for ... in x.items()`` whose own expressions
+      have no effect.  The caller must check the body.
+    - An assignment of a dict literal.  The caller must check that nothing reads the dict.
     """
     if isinstance(node, ast.Expr):
         return isinstance(node.value, ast.Call) and names.only_logs(node.value)
@@ -189,9 +202,10 @@ def _is_idle(node: ast.stmt, names: Names) -> bool:
 
 
 def _was_idle(node: ast.stmt) -> bool:
-    """Whether version 0.5.0 took the statement for idle, going by the words in a callee's name.
+    """Whether ftrain 0.5.0 counted the statement as idle.
 
-    This replaces :func:`_is_idle` for a comparison with that version's records.
+    That release recognized a logging call by the words in its name.  Its rule is kept so that a
+    digest can be compared with one that it saved.
     """
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
         names = map(last_name, chain(node.value.func))
@@ -261,7 +275,8 @@ def _is_stored(node: ast.Name | ast.Attribute | ast.Subscript) -> bool:
 def _changed_in_place(nodes: Iterable[ast.AST]) -> Iterator[Any]:
     """Yields the expression of each object that ``nodes`` change in place.
 
-    An example is ``losses`` in ``losses.append(x)`` or in ``losses[i] = x``.
+    An example is ``losses`` in ``losses[i] = x`` or ``losses.append(x)``.  Calling ``update()`` or
+    assigning an attribute does not count.
     """
     for node in nodes:
         if isinstance(node, ast.Subscript | ast.Attribute):
@@ -324,10 +339,10 @@ class _Pruner:
     A compound statement is left out only if nothing remains in its body.
 
     Args:
-        is_idle: says whether a statement is idle.  It follows calls into other files, so it is
-            asked only where its answer decides.
-        still_read: the variables that the remaining code reads.  A dict that is assigned to another
-            variable was made only to be logged or saved, so that assignment is left out.  With
+        is_idle: says whether a statement is idle.  It may read other files, so it is called only
+            for a statement that could be left out.
+        still_read: the variables that the code still reads once its logging is removed.  An idle
+            assignment such as ``stats = {...}`` is left out if ``stats`` is not among them.  With
             None, all assignments stay.
     """
 
@@ -341,9 +356,10 @@ class _Pruner:
         self._still_read = still_read
 
     def block(self, nodes: Iterable[ast.AST]) -> list[Any]:
-        """Returns the statements that remain of ``nodes``, without changing the originals.
+        """Returns the statements ``nodes`` without docstrings, ``pass`` and idle statements.
 
-        The copies share their expression nodes with the originals.
+        Nested bodies are filtered too.  The original nodes are not changed, but the result shares
+        nodes with them.
         """
         return [kept for kept in map(self._pruned, nodes) if kept is not None]
 

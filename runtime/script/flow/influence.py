@@ -1,16 +1,17 @@
-"""Finds the variables and attributes that can influence training, and not only prints and logs.
+"""Finds the variables and attributes that can influence training, as opposed to only being logged.
 
-Values flow through assignments, calls and conditions, regardless of the statements' order.  A
-variable is *relevant* if its value reaches an *effect*: a call that is not harmless, a write into
-an object that the code has not created, or a result that a library receives.  The caller says which
-calls are harmless, with a :class:`Judge`.
+It builds a graph of which values depend on which, through assignments, calls and conditions.  The
+order of the statements is ignored.  A variable is *relevant* if its value reaches an *effect*:
 
-The *program* is the parsed source (``program.py``).  A ``Scope`` is one of its functions or
-modules, and a ``Name`` is a variable or an attribute in it, as a pair of its scope or class and its
-name.
+- a call that may change training, which a :class:`Judge` decides;
+- a write into an object that the script has not created, such as an optimizer's ``param_groups``;
+- a result that the script returns to a library.
+
+The *program* is the script's parsed source (``program.py``).  A ``Scope`` is one of its functions
+or modules.  A ``Name`` identifies a variable as (scope, name), or an attribute as (class, name).
 
 A method's writes to ``self`` don't make the variable that holds the object relevant.  So a meter
-that is only printed is told from another of its class that training reads.
+that is only printed stays irrelevant, even if training reads another meter of the same class.
 """
 
 from __future__ import annotations
@@ -56,34 +57,47 @@ class Judge:
     """
 
     def is_harmless(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether a call whose result is unused leaves training unchanged; here always False."""
+        """Returns False, so that every call whose result is unused may change training.
+
+        A subclass returns True for a call that can't, such as ``print(loss)``.
+        """
         return False
 
     def has_effect(self, call: ast.Call, scope: Scope) -> bool:
-        """Whether a call changes training, even if its result is only logged; here always True."""
+        """Returns True, so that every call counts as an effect, even if its result is only logged.
+
+        A subclass returns False for a call that only computes a result, such as ``len(batch)``.
+        """
         return True
 
     def is_logging_function(self, name: str) -> bool:
-        """Whether the script's function ``name`` counts as logging only; here always False.
+        """Returns False, so that none of the script's functions is assumed to do only logging.
 
-        A subclass may say so by the name, whatever the function's body does.
+        A subclass may return True for a function's ``name``, such as "log_metrics".
         """
         return False
 
     def is_for_logs(self, changed: ast.AST) -> bool:
-        """Whether a library only logs what is written into ``changed``; here always False."""
+        """Returns False, so that a write into a library's object, ``changed``, is an effect.
+
+        A subclass returns True for an object that the library only logs, such as the ``logs`` dict
+        that Trainer gives to a callback.
+        """
         return False
 
     def is_handed_back(self, returned: ast.AST) -> bool:
-        """Whether ``returned`` is just what a library passed to this hook; here always False.
+        """Returns False, so that the expression in a ``return`` counts as the function's result.
 
-        Returning such a value is not an effect.
+        A subclass returns True if a callback only returns what a library passed to it, as in
+        Trainer's ``return control``.  Such a ``return`` is not an effect.
         """
         return False
 
 
 class Influence:
-    """Builds the graph of which variables depend on which, for a whole program.
+    """Works out which of a program's variables and attributes can influence training.
+
+    The constructor does the whole analysis, and leaves the results in the attributes below.
 
     Args:
         instances: the names of the variables and attributes that hold objects of the program's own
@@ -92,8 +106,9 @@ class Influence:
     Attributes:
         relevant: the names that can influence training.
         timers: the names that are assigned a value computed from the clock.
-        of_process: the same for facts about the process, such as its count of restarts.
-        called: the functions that the program calls itself.
+        of_process: the names that are assigned a value computed from a fact about the process,
+            such as its count of restarts.
+        called: the functions that the program calls itself, unlike hooks that only a library calls.
     """
 
     def __init__(self, program: Program, judge: Judge, instances: Collection[str] = ()) -> None:
@@ -133,14 +148,17 @@ class Influence:
         self.of_process = _reachable([_PROCESS], self._assigned)
 
     def is_used(self, name: Name) -> bool:
-        """Whether ``name`` can influence training, or a variable that was assigned to it can.
+        """Whether ``name`` is relevant, or is an alias of a relevant variable.
 
-        After ``b = a``, both hold the same object, so ``b`` counts as used if ``a`` is relevant.
+        For example, after ``b = a`` both hold one object, so ``b`` is used if ``a`` is relevant.
         """
         return not self.relevant.isdisjoint({name, *self._aliases.get(name, ())})
 
     def sources_of(self, name: Name) -> set[Name]:
-        """Returns ``name`` and all names that its value depends on, possibly with :data:`CLOCK`."""
+        """Returns ``name`` and all names that its value depends on, directly or indirectly.
+
+        If the value depends on the time, the set also has the marker :data:`CLOCK`.
+        """
         return _reachable([name], self._sources, self._logger_sources)
 
     # ---- Statements.  `control` has the names that decide whether they run.
@@ -236,19 +254,21 @@ class Influence:
 
     @property
     def _receivers(self) -> Name:
-        """The graph's node for the objects whose method calls lead to the function being analysed.
+        """The graph node that stands for the objects on which the current function is called.
 
-        For ``meter.update()``, the node of ``update`` depends on ``meter``.
+        If the script calls ``meter.update()``, this node of ``update`` depends on ``meter``.  So an
+        effect inside ``update``, or in a function that it calls, makes ``meter`` relevant.
         """
         return self._scope.key, "<self>"
 
     def _discarded(self, node: ast.expr, control: set[Name]) -> None:
-        """Adds an expression whose value is unused to the graph, such as a call on its own line.
+        """Adds an expression whose value is unused, such as a call on its own line, to the graph.
 
-        Such a call is made for its side effect.  A mutating method or a collective counts as a
-        write into its object or first argument.  Any other call is an effect, unless it is
-        harmless, runs a function of the program, or stands in a logging function.  ``control`` has
-        the names that decide whether the expression runs.
+        - A mutating method, as in ``x.append(y)``, counts as a write into ``x``.
+        - A collective, as in ``all_reduce(x)``, counts as a write into ``x``.
+        - Any other call to a library is an effect, unless it is harmless or in a logging function.
+
+        ``control`` has the names that decide whether the expression runs.
         """
         read = self._reads(node, control) | control
         if not isinstance(node, ast.Call):
@@ -328,9 +348,9 @@ class Influence:
 def is_created(program: Program, node: ast.AST, scope: Scope) -> bool:
     """Whether the variable or attribute ``node`` holds an object that the program itself creates.
 
-    Examples are a literal, ``torch.zeros()`` and an instance of the program's own class.  No
-    library is taken to see a write to such an object.  All assignments to a variable must create
-    one, while for an attribute one assignment is enough.
+    Examples are a literal, ``torch.zeros()`` and an instance of the program's own class.  Libraries
+    are assumed not to hold such an object, so a write into it is not an effect.  For a variable,
+    every assignment must create an object.  For an attribute, one such assignment is enough.
     """
 
     def creates(value: ast.expr | None) -> bool:
@@ -347,10 +367,10 @@ def is_created(program: Program, node: ast.AST, scope: Scope) -> bool:
 def _pass(
     given: dict[int | str | None, set[Name]], callee: Scope, edges: dict[Name, set[Name]]
 ) -> None:
-    """Adds ``edges`` that make the callee's parameters depend on a call's arguments.
+    """Records in the graph ``edges`` that the callee's parameters depend on a call's arguments.
 
-    ``given`` has the names that each argument reads, by its position or keyword.  An argument that
-    matches no parameter flows into all of them.
+    ``given`` maps each argument's position or keyword to the names that the argument reads.  If an
+    argument matches no parameter, all parameters depend on it.
     """
     parameters = [name for name in callee.parameters if name not in ("self", "cls")]
     for place, read in given.items():

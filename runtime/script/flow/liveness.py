@@ -2,8 +2,8 @@
 
 Such a value is carried over from an earlier step, so a restart may lose it.  The analysis reads the
 source only, and is used for warnings.  The *accesses* of some code are the names that it reads and
-writes (:class:`Accesses`).  A *family* is a group of classes with a common base class in the parsed
-source (see ``program.py``).
+writes (:class:`Accesses`).  A *family* is one of the script's base classes with all its subclasses,
+and has the name of that base class.  A ``Scope`` is a parsed function or module.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ class Accesses:
             self.always_advanced |= later.always_advanced
 
     def write(self, names: list[Name]) -> None:
-        """Record that the next statement assigns ``names`` or changes them in place."""
+        """Record that ``names`` are assigned or changed in place, after the accesses so far.
+
+        A name whose earlier value may already have been read is also added to ``updated``.
+        """
         self.written.update(names)
         self.touched.update(names)
         self.updated.update(self.may_read.intersection(names))
@@ -99,8 +102,8 @@ def unordered(parts: Collection[Accesses]) -> Accesses:
 class Liveness:
     """Computes the :class:`Accesses` of loops, statements and functions in ``program``.
 
-    ``models`` has the names that hold a ``torch.nn.Module``.  A call of one of these names counts
-    as a call of the ``forward`` methods.
+    ``models`` has the names of the variables and attributes that hold a ``torch.nn.Module``.  A
+    call such as ``model(x)`` counts as a call of every ``forward`` method in the program.
     """
 
     def __init__(self, program: Program, models: Collection[str]) -> None:
@@ -134,8 +137,9 @@ class Liveness:
     def of_forward(self) -> Accesses:
         """Return the accesses of calling a model, combined from all ``forward`` methods.
 
-        ``written`` and ``periodic`` are emptied, because what ``forward`` writes in some steps only
-        is usually a cache.  A model that is called inside a ``forward`` gives empty accesses.
+        The result's ``written`` and ``periodic`` sets are left empty, because a value that
+        ``forward`` writes in some steps only is usually a cache.  If this is called again while a
+        ``forward`` is being analysed, it returns no accesses, which ends the recursion.
         """
         if self._in_forward:
             return Accesses()
@@ -199,8 +203,11 @@ class Liveness:
     def _branch(self, node: ast.If, rest: list[ast.AST], scope: Scope, seen: Accesses) -> None:
         """Add the accesses of an ``if`` statement's condition and both branches to ``seen``.
 
-        If the first branch ends in ``return``, ``continue`` or ``break``, then ``rest`` has the
-        statements after the ``if``, and they count as a part of the ``else`` branch.
+        ``rest`` is empty unless the ``if`` body ends in ``return``, ``continue`` or ``break``.  It
+        then has the statements after the ``if``, which count as a part of the ``else`` branch.
+
+        Writes in the branches count as ``periodic``: they happen in some steps only.  If the
+        condition tests an option, they may never happen, and so don't count as ``written``.
         """
         self._read(node.test, scope, seen)
         taken = self._block(node.body, scope, Accesses())
@@ -304,11 +311,13 @@ class Liveness:
 
 
 def reads_own_writes(kind: type, attribute: str) -> bool | None:
-    """Whether the class ``kind`` computes with an earlier value of ``attribute`` as it changes it.
+    """Whether the code of the class ``kind`` updates ``attribute`` using its earlier value.
 
-    The result is True if a function that changes the attribute may read it before setting it, and
-    False if none does, as for a scratch buffer.  It is None if no function changes the attribute.
-    The source of the class's and its bases' modules is searched, apart from constructors.
+    - True: a function that changes the attribute may read it first, as in ``self.count += 1``.
+    - False: every such function sets it before reading it, as for a scratch buffer.
+    - None: no function that changes it was found.
+
+    It searches the source of the modules that define the class and its bases, without constructors.
     """
     program = Program(modules_of_class(kind).values())
     name = program.attribute(program.family(kind.__name__), attribute)
@@ -326,9 +335,9 @@ def _compares_with_none(node: ast.Compare) -> bool:
 
 
 def _is_setting(test: ast.expr) -> bool:
-    """Whether an ``if`` condition looks like a test of an option, which is fixed for the run.
+    """Whether an ``if`` condition looks like a test of an option that is fixed for the whole run.
 
-    The code under such a condition may never run.  A test of the step or the epoch is no option.
+    ``if args.use_ema`` does, so its body may never run.  ``if step % 10 == 0`` does not.
     """
     if isinstance(test, ast.BoolOp):
         return (any if isinstance(test.op, ast.And) else all)(map(_is_setting, test.values))

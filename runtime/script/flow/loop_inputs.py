@@ -1,8 +1,9 @@
-"""Decides which of the values that a Session's loop reads define the experiment.
+"""Decides which of the values that the training loop reads define the experiment.
 
-If such a value differs from the saved run's, the launch is a different experiment.  Because this
-decides which run continues, calls are not judged by what their names suggest: a call is harmless
-only if it resolves to a known logger, or is known only to compute a result.
+If such a value, a learning rate for example, differs from the saved run's, the launch is a
+different experiment.  A wrong answer could continue the wrong run, so a name that suggests logging
+does not make a call harmless.  The call must resolve to a known logger, or be known only to compute
+a result.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from ftrain.runtime.script.syntax import last_name
 
 
 class LoopInputs:
-    """Tells from the source where the script's values come from, and whether they reach training.
+    """Tells whether a value that the loop reads affects training, and whether it varies by itself.
+
+    A start time, for example, varies between launches without any edit.  Both answers come from
+    the script's source.
 
     Args:
         look: the script's current variables, objects and modules.
@@ -36,18 +40,19 @@ class LoopInputs:
         self._running = {loops.scope: loops for loops in running}
 
     def differs_by_itself(self, name: str) -> bool:
-        """Whether a variable or attribute of this name may differ between launches of one script.
+        """Whether a variable or attribute ``name`` may differ between launches without any edit.
 
         This is so if it is computed from the clock, from a fact about the process such as its
-        attempt number, or from restored state such as the step.
+        count of restarts, or from restored state such as the step.
         """
         return name in self._varying
 
     def reaches_training(self, module: str, read: Read) -> bool:
-        """Whether the value ``read``, which the code of ``module`` reads, may change the weights.
+        """Whether a value that the script reads, such as ``cfg.lr``, may affect the weights.
 
-        The answer is always True if the value is passed to a call that is made for its effect, or
-        if the module is not among those that were analysed.
+        ``read`` names the value, and ``module`` is the module whose code reads it.  To be safe, the
+        answer is True if that module was not analysed, or if the value is used in a call whose
+        result is discarded, as in ``set_rate(cfg.lr)``.
         """
         if read.is_passed or module not in self._look.modules:
             return True

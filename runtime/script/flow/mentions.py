@@ -1,9 +1,9 @@
-"""Collects the names that are mentioned by all code that may run from given starting points.
+"""Collects the names that some functions use, together with all code that they may call.
 
 Code *mentions* a name if its bytecode uses a global or an attribute of that name.  The search goes
-through live objects and knows no types: a mentioned name leads to whatever any object found so far
-holds under that name.  So it errs towards finding too much, and it also crosses modules, decorators
-and stored functions.
+through live objects and knows no types.  If a function mentions ``update``, then the ``update`` of
+every object and module found so far is searched too.  So the search errs towards finding too much,
+and it crosses modules, decorators and stored functions.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ _CALLED_BY_TORCH = {"forward", "backward"}
 
 
 class Mentions:
-    """Searches for reachable functions, and collects the names that they mention.
+    """Finds the functions that given code may call, and collects the names that they mention.
 
-    Only the script's own functions and those of the top-level ``packages`` are read.  Call
-    :meth:`offer` and :meth:`follow`, and then read ``names``, ``functions`` and ``complete``.
+    It reads only the script's own functions and those in ``packages``, which are top-level package
+    names.  Call :meth:`offer` with the variables that the code can see, and :meth:`follow` with the
+    starting points.  The results are then in ``names``, ``functions`` and ``complete``.
     """
 
     def __init__(self, packages: Collection[str]) -> None:
@@ -53,7 +54,10 @@ class Mentions:
         self._unmentioned: dict[str, list[Any]] = defaultdict(list)
 
     def offer(self, values: Iterable[tuple[str, Any]]) -> None:
-        """Register pairs of a name and a value.  A value is searched once its name is mentioned."""
+        """Make variables or attributes available to the search, as pairs of a name and a value.
+
+        :meth:`follow` looks into such a value only if some code mentions its name.
+        """
         for name, value in values:
             if name in self.names:
                 self._add([value])
@@ -61,10 +65,11 @@ class Mentions:
                 self._unmentioned[name].append(value)
 
     def follow(self, names: Iterable[str], values: Iterable[Any] = ()) -> None:
-        """Search from these names and values, and add the findings to ``names`` and ``functions``.
+        """Run the search, and add what it finds to ``self.names`` and ``self.functions``.
 
-        If the search reaches its limit of visited objects, ``complete`` becomes False, and later
-        calls search no further.
+        It starts from the objects in ``values``, and treats ``names`` as mentioned.  If it reaches
+        its limit of visited objects, ``self.complete`` becomes False, and later calls search no
+        further.
         """
         self._mention(names)
         self._add(values)
@@ -144,10 +149,11 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 
 def _imported(names: Iterable[str], package: str) -> Iterator[Any]:
-    """Yield the loaded modules that a function in ``package`` may import, given its ``names``.
+    """Yield the loaded modules that an ``import`` inside a function may refer to.
 
-    Each name is tried as an absolute and as a relative module name.  A module that is not loaded
-    yields None.
+    ``names`` are the names that the function mentions, and ``package`` is the function's package.
+    The package itself is yielded first.  Each name is then tried as an absolute and as a relative
+    module name, and gives None if no such module is loaded.
     """
     parts = package.split(".")
     prefixes = ["".join(f"{one}." for one in parts[:count]) for count in range(len(parts) + 1)]

@@ -1,7 +1,9 @@
 """Parses a script's modules, and resolves the names in them to variables and attributes.
 
 A *known* class, function or module is one whose source was parsed.  A *family* is a known class
-together with all known classes that derive from it, and is named after that base class.
+together with all known classes that derive from it, and is named after that base class.  A
+``Name`` identifies a variable as ``(its function or module, name)``, and an attribute as
+``("." + family, name)``.
 
 No types are inferred.  ``self.x`` is the attribute ``x`` of the enclosing class's family, and
 ``other.x`` stands for every attribute called ``x``.  Calls are resolved by name in the same way.
@@ -95,16 +97,17 @@ class Program:
     def attribute(self, family: str, name: str) -> Name:
         """Return the :data:`Name` of the attribute ``name`` on an instance of ``family``.
 
-        If the family's own code never sets the attribute, the result is ``(".", name)``, which
-        belongs to no family.
+        That is ``(".Model", "scale")``, for example, if a class of the family ``Model`` sets
+        ``scale``.  If none of its classes does, the result is ``(".", "scale")``.
         """
         return f".{family}" if family in self._families.get(name, ()) else ".", name
 
     def names(self, node: ast.AST, scope: Scope) -> list[Name]:
-        """Return each :data:`Name` that a variable or attribute expression in ``scope`` may mean.
+        """Return the :data:`Name` of each variable or attribute that the expression may refer to.
 
-        ``other.x`` gives one for each family that sets ``x``, and one without a family.  Other
-        kinds of node give an empty list.
+        - ``x``, ``self.x`` and ``known_module.x`` give one, as seen from the code of ``scope``.
+        - ``other.x`` gives one for each family that sets ``x``, and also ``(".", "x")``.
+        - Any other kind of expression gives an empty list.
         """
         if isinstance(node, ast.Name):
             while node.id not in scope.variables and scope.parent is not None:
@@ -119,10 +122,11 @@ class Program:
         return [(f".{family}", node.attr) for family in ("", *self._families.get(node.attr, ()))]
 
     def callees(self, function: ast.expr, scope: Scope, *, getters: bool = False) -> list[Scope]:
-        """Return the known functions that may run when ``scope`` calls the expression ``function``.
+        """Return the known functions that a call in ``scope`` may run.
 
-        With ``getters``, ``obj.name`` is matched with properties instead of ordinary methods.  The
-        list is empty if no known function matches, as for a library's function.
+        ``function`` is the expression before the parentheses, such as ``model.update``.  The list
+        is empty if no known function matches, as for a library's function.  With ``getters``, the
+        expression ``obj.name`` is matched with properties instead of ordinary methods.
         """
         candidates = self.functions.get(last_name(function), [])
         of_module = isinstance(function, ast.Attribute) and self._module(function.value, scope)
@@ -188,7 +192,10 @@ class Program:
         return mentioned
 
     def _module(self, node: ast.AST, scope: Scope) -> str:
-        """Return the name of the known module that the variable ``node`` refers to; else ""."""
+        """Return the name of the known module that ``node`` refers to, as ``utils`` in ``utils.f``.
+
+        The result is "" unless ``node`` is a plain variable that an import binds to such a module.
+        """
         home, name = self.names(node, scope)[0] if isinstance(node, ast.Name) else ("", "")
         return "" if name else home
 
@@ -268,10 +275,12 @@ def modules_of_class(kind: type) -> dict[str, Mapping[str, Any]]:
 
 
 def _imports(scopes: Iterable[Scope], modules: Collection[str]) -> Iterator[tuple[Name, Name]]:
-    """Yield a pair for each name that ``scopes`` import from one of ``modules``.
+    """Yield a pair for each name that the code of ``scopes`` imports from one of ``modules``.
 
-    The pair is ``(importing module, name there)`` and ``(source module, original name)``.  The
-    original name is "" if the module itself is imported.
+    The pair is the new variable and its origin.  In the module ``train``:
+
+    - ``from utils import f as g`` gives ``(("train", "g"), ("utils", "f"))``.
+    - ``import utils`` gives ``(("train", "utils"), ("utils", ""))``.
     """
 
     def known(name: str, relative: bool) -> str:

@@ -1,6 +1,8 @@
-"""Finds the variables that the script computes from the restored step or state before its loop.
+"""Finds the variables that the script computes from restored values before its training loop.
 
-An example is ``start = session.step``.  Such a value is expected to differ after a restart.
+A *restored value* is one that ftrain sets from a snapshot or checkpoint, such as ``session.step``
+or ``trainer.global_step``.  After ``start = session.step``, the variable ``start`` is expected to
+differ after a restart.
 """
 
 from __future__ import annotations
@@ -22,9 +24,13 @@ _COUNTERS = {"global_step", "current_epoch", "last_epoch"}
 class Restored:
     """Collects in ``names`` the variables and attributes that are assigned from restored values.
 
-    It reads the assignments in the functions on the stack, in functions that are named like set-up
-    code, and under ``if x is None`` elsewhere.  Assignments inside or after the training ``loops``
-    don't count.
+    It reads the assignments that are likely to run once, when the script starts:
+
+    - those in the functions on the stack, which ``look`` lists;
+    - those in functions with a name like ``setup`` or ``on_train_start``;
+    - those under ``if x is None`` in any other code.
+
+    Assignments inside one of the training ``loops``, or after it in its function, don't count.
     """
 
     def __init__(
@@ -52,7 +58,10 @@ class Restored:
                     self.names.update(self._program.names(target, scope))
 
     def is_read_in(self, expression: ast.AST, scope: Scope) -> bool:
-        """Whether ``expression`` reads a restored value, or a name that was computed from one."""
+        """Whether ``expression`` reads a restored value, or a variable that was computed from one.
+
+        ``scope`` is the function or module that contains the expression.
+        """
         for node in ast.walk(expression):
             if self.names.intersection(self._program.names(node, scope)):
                 return True
