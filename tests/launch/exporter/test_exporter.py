@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from itertools import product
+from itertools import count, product
 from unittest.mock import Mock
 
 import pytest
@@ -58,7 +58,9 @@ def test_time_is_split_during_and_after_an_incident():
 @pytest.mark.parametrize("every", [1, 7, 20])
 def test_the_follower_reads_each_event_once_while_the_log_drops_old_ones(tmp_path, every):
     path, seen = tmp_path / "log", []
-    with closing(LogFollower(path)) as follower, closing(EventLog(path, 4096)) as log:
+    # Real times vary in length. That moves the cuts, and the log may then drop an unread event.
+    clock = Mock(wall_s=lambda: 1_800_000_000.123456, monotonic_ns=count(10**13).__next__)
+    with closing(LogFollower(path)) as follower, closing(EventLog(path, 4096, clock)) as log:
         for number in range(281):
             log.write("x", number=number)
             if number % every == 0:
