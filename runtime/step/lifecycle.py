@@ -380,8 +380,8 @@ class StepLifecycle:
         Returns False, with no step open, if all steps are done, ``draw`` raised StopIteration, or
         the run has stopped.
 
-        If a step is left out, this method ends it and begins the next one.  The caller sees such a
-        step only if its loop handles skips itself, or if only the loop's body can fetch the batch.
+        A step that is left out is normally ended here, and the next one begins.  It stays open if
+        the caller's loop skips batches itself, or if the script fetches them in the loop's body.
         """
         status = self._status
         # A step that is left out ends here without its body, unless the loop enters such steps or
@@ -551,8 +551,8 @@ class StepLifecycle:
     def _at_boundary(self, now_ns: int) -> bool:
         """After a step, start a snapshot if one is due, and tell the observers that the step ended.
 
-        Returns True normally.  If an observer finds the state bad, the step's end is not announced.
-        This method then requests a rollback in place and returns False, or raises if it can't.
+        Returns True, unless an observer finds the state bad.  The step's end is then not announced:
+        this method requests a rollback in place and returns False, or raises if that is impossible.
         """
         status = self._status
         for call in self._announcer.on.before_snapshot:
@@ -583,9 +583,9 @@ class StepLifecycle:
     def request_checkpoint(self) -> None:
         """Ask for a checkpoint of the current boundary or a later one.
 
-        During a step, this only records the request.  Between steps or after the loop, no later
-        boundary may come.  So this method then also snapshots the newest update if necessary, waits
-        for that snapshot, and asks for the checkpoint to be written from it.
+        During a step, this only records the request.  Between steps or after the loop, it also
+        snapshots the newest update if that is unsaved, waits for the snapshot, and asks for it to
+        be written as a checkpoint, because no further step may come.
         """
         self.generation.request_checkpoint(self.run.step + (self.stage is not BETWEEN_STEPS))
         # Outside a step it is not certain that another boundary follows.
@@ -597,9 +597,10 @@ class StepLifecycle:
     def keep_update(self) -> None:
         """Snapshot the boundary after the newest update, if that update is not saved yet.
 
+        It does nothing with replica groups, or if the ranks write checkpoints themselves.
+
         All ranks call it before code that may change the state and then end the run, such as an
-        evaluation.  It does nothing with replica groups, or if the ranks write checkpoints
-        themselves.  A step may be open only if it has just begun, or was left before its update.
+        evaluation.  The caller must make sure that an open step has not changed the state yet.
         """
         if self.snapshots.lacks_snapshot and self.snapshots.boundaries.holds_update:
             self.snapshots.boundaries.drop_substitute()
@@ -622,10 +623,10 @@ class StepLifecycle:
     # ---- loops that the script leaves
 
     def loop_left(self) -> None:
-        """Record that the training loop is over, and remove the callbacks that it had set.
+        """Record that the training loop is over, and remove the loop's callbacks from :attr:`loop`.
 
-        The code after the loop may change the RNG or other state.  So from now on the newest
-        boundary can be saved only if its state has been copied already.
+        From now on, the newest boundary can be saved only if its RNG state and data position were
+        copied earlier, because the code after the loop may change them.
         """
         self.loop.forget_callbacks()
         self.snapshots.boundaries.script_ran()
@@ -647,9 +648,9 @@ class StepLifecycle:
     def take_up(self, aside: Boundaries[Boundary]) -> None:
         """Make the next save use the state from the moment when the script left its loop.
 
-        ``aside`` holds that state, as ``SnapshotTaker.set_aside`` returned it at that moment.  Call
-        this once it is certain that the loop is over.  A step that is still open is counted if it
-        had made its update by then, and is otherwise abandoned.  This method saves nothing itself.
+        ``aside`` holds that state, and comes from ``SnapshotTaker.set_aside``.  If the script left
+        a step after its update, that step is now ended and counted.  Any other open step is
+        abandoned.  This saves nothing itself.  Call it once it is certain that the loop is over.
         """
         if aside.updated_after(self.run.step):
             # The live state has moved on since, so it must not be saved as that step's.

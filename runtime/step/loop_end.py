@@ -112,7 +112,7 @@ class LoopEnd:
     def steps_left(self, head: Place | None, *, shared: bool = False) -> None:
         """Save the state, because the script has left a loop over steps that is not in an epoch.
 
-        The state is only set aside in two cases:
+        In two cases, the state is set aside instead of being saved:
 
         - An exception has ended the loop.
         - A wrapper such as ``islice`` has ended the loop, and ``shared`` is true.
@@ -130,17 +130,16 @@ class LoopEnd:
             self._save(reason)
 
     def epoch_left(self, head: Place | None, outer: LoopExits, *, last_epoch: bool) -> bool:
-        """End the open step or set the state aside, as the script leaves an epoch's step loop.
+        """Handle the script's early exit from the loop over one epoch's steps.
 
-        Returns whether the caller may save the state as the end of the epoch:
+        Returns True if the caller may now save the state as the end of the epoch.  The cases are:
 
-        - A ``break`` or ``return`` before the update gives True.  The open step won't count.
-        - ``if ...: break`` after the update gives True, and the step is ended with a mark.  That
-          requires that a resumed run will do the same after the loop, although it has lost any flag
-          that was set with the ``break``.
-        - Any other way out sets the state aside, and gives False.
-
-        If the run can no longer save, nothing happens and the result is False.
+        - A ``break`` or ``return`` before the step's update: True.  The open step won't count.
+        - ``if ...: break`` after the update: the step is ended with a mark, and the result is True.
+          But if that ``if`` also sets a flag, a resumed run would lack it.  The next case then
+          applies, unless the loop over epochs is known to be about to exit too.
+        - Any other exit: the state is set aside, and the result is False.
+        - The run can no longer save: nothing happens, and the result is False.
 
         Args:
             head: the ``for`` statement of the loop over steps.
@@ -179,8 +178,8 @@ class LoopEnd:
     def epoch_ended(self) -> None:
         """Forget any state that was set aside, because the script has reached the end of an epoch.
 
-        The statement that left the loop over steps has thus ended only the epoch, not the training.
-        It is remembered for :meth:`epochs_left`, in case the script takes it again.
+        If state was set aside, this also records the statement that left the loop over steps.
+        :meth:`epochs_left` then knows that this statement ends only an epoch, not the training.
         """
         if self._aside is not None:
             self._epoch_exits.add(self._aside.place)
@@ -189,13 +188,13 @@ class LoopEnd:
     def epochs_left(self, head: Place | None, next_epoch: Callable[[], None]) -> None:
         """Save the state, because the script has left the loop over epochs.
 
-        If an exception has ended that loop, the state is only set aside.
+        If an exception has ended that loop, the state is set aside instead.
 
         Args:
             head: the ``for`` statement of the loop over epochs.
             next_epoch: moves the data position to the next epoch.  It is called before the open
-                step is saved, if the script had left its steps in a way that ends just an epoch:
-                through a wrapper such as ``islice``, or at a statement that did so earlier.
+                step is saved, if the epoch counts as complete.  That is so if its steps were ended
+                by a wrapper such as ``islice``, or by a statement that ended an earlier epoch too.
         """
         if not self._can_save():
             return
@@ -239,11 +238,11 @@ class LoopEnd:
 
         An open step is counted if it has made its update, and is otherwise abandoned.  State that
         was set aside is not saved if the weights have changed since.  Errors are reported, not
-        raised.  The arguments apply only if the present state is saved, with its open step.
+        raised.  Both arguments are ignored if state was set aside, or if no step is counted.
 
         Args:
             reason: why the loop was left, which decides the mark.
-            before_snapshot: called after that step is counted, and before its snapshot.
+            before_snapshot: called after the open step is counted, and before its snapshot.
         """
         lifecycle = self._lifecycle
         with self._saving():
@@ -333,14 +332,13 @@ class LoopEnd:
         return self._run.training.world_size == 1 or dist.is_initialized()
 
     def _all_ranks_are_at(self, step: int) -> bool:
-        """Whether all ranks have left the loop at ``step``, where saving needs them all.
+        """Wait for all ranks to leave the loop at ``step``, and return whether they did.
 
-        That is needed only if the ranks write checkpoints themselves, which is a collective.  This
-        method then waits for the other ranks.  If they don't arrive at ``step``, it warns, gives up
-        saving that step, and returns False.
+        If they did not, this warns and gives up saving that step.
 
-        It returns True at once with snapshots in memory, and under DDP's ``join()``, where the
-        ranks have agreed already.
+        The wait is needed only if the ranks write checkpoints themselves, which is a collective.
+        With snapshots in memory the result is True at once, as it is under DDP's ``join()``, where
+        the ranks have agreed already.
         """
         lifecycle = self._lifecycle
         backend = lifecycle.generation.backend
@@ -364,11 +362,11 @@ class LoopEnd:
         return counts
 
     def _missing_steps(self) -> str:
-        """Return a warning if the script left a step halfway through its ``step()`` calls, or "".
+        """Return a warning if the script left the open step before all of its ``step()`` calls.
 
-        An example is a ``break`` between ``optimizer.step()`` and ``scheduler.step()``.  It shows
-        in that a scheduler or the optimizers have stepped less often in the open step than in the
-        previous steps with an update.  The result is always "" before the open step's update.
+        An example is a ``break`` between ``optimizer.step()`` and ``scheduler.step()``.  The counts
+        of such calls are compared with those of the previous steps with an update.  Returns "" if
+        no call is missing, or if the open step has made no update yet.
         """
         if not (self._lifecycle.updated and self._counts):
             return ""

@@ -61,16 +61,16 @@ class LoopMarks:
     def follow(self, exits: LoopExits | None) -> Mark | None:
         """Return the restored snapshot's mark if the script is to leave its loop again, or None.
 
-        Call it as the outermost loop begins.  If it returns a mark, the caller must skip the loop.
-        If the mark has ``in_epoch`` set, the caller skips only the remaining steps of that epoch.
-        The user is told if the mark ends the training.
+        Call it as the outermost loop begins.  If it returns a mark, the caller must skip the loop,
+        or just the rest of the epoch's steps if the mark has ``in_epoch`` set.  Without
+        ``in_epoch``, this method has already run the loop's final checks and its clean-up.
 
         The result is None, and the loop runs as usual, if:
 
         - the restored step has no mark, or the run has finished anyway;
-        - the mark ends the training or the last epoch, but the user has launched the job again, and
-          the mark's condition is now false.  A mark that ends the training is also ignored in such
-          a launch if its condition can't be evaluated.
+        - the user has launched the job again, and the mark's condition is now false or can't be
+          evaluated.  But a mark that ends just an epoch is still returned, unless that epoch is the
+          last one and the condition is false.
 
         Args:
             exits: the loop's exit statements, needed to evaluate the condition; None if unknown.

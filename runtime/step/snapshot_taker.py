@@ -122,11 +122,9 @@ class SnapshotTaker:
             self.backend.expect(self._run.training.expected())
 
     def start_restored_run(self) -> None:
-        """Snapshot the state that was just restored, if it may be saved nowhere else.
+        """Snapshot the state that was just restored, in two cases where it may have no snapshot.
 
-        That is so in two cases, and otherwise nothing happens:
-
-        - This generation has rebuilt a lost pipeline stage.
+        - This generation has rebuilt the state of a lost pipeline stage.
         - The run has no step left, and its state may have come from another replica group.
         """
         if self._generation.rebuilds:
@@ -209,9 +207,9 @@ class SnapshotTaker:
     def _describes_in_advance(self) -> bool:
         """Whether the current boundary has to be described now, even if no snapshot is due.
 
-        It has to if the loop may go on and then end before the next update, as during gradient
-        accumulation.  This boundary is then the one to save, and it is too late to describe it.
-        The answer is the same on all ranks, since saving may be a collective.
+        True if the loop may go on and then end before the next update, as in gradient accumulation.
+        This boundary would then be the one to save, but it would be too late to describe it.  The
+        answer is the same on all ranks, since saving may be a collective.
         """
         run = self._run
         if self.boundaries.expects_accumulation(run.step):
@@ -237,10 +235,10 @@ class SnapshotTaker:
         return self._run.described
 
     def look_for_changes(self) -> None:
-        """Rule out in-place rollbacks to earlier steps if the script has changed its set-up.
+        """Check for changes that a restore can't undo, such as unfreezing a parameter.
 
-        A restore does not undo some changes, such as unfreezing a parameter, so the earlier steps
-        would not repeat exactly.  Call it before the rank may save, or wait for a rollback.
+        After such a change, earlier steps would not repeat exactly, so this forbids rolling back to
+        them without a restart.  Call it before the rank saves, or waits for a rollback.
         """
         if self._status.steps_done and not self._status.discarding:
             self._rollback.obstacles.step_ended()
@@ -364,10 +362,10 @@ class SnapshotTaker:
             self._generation.checkpoint_snapshot()
 
     def keep_last(self) -> None:
-        """Snapshot the newest boundary if it has no snapshot yet, because no step may follow.
+        """Snapshot the newest boundary if it has no snapshot yet, because the loop may end here.
 
-        Unlike :meth:`keep_pending`, this lets an observer postpone the snapshot, as is needed while
-        other ranks still train under DDP's ``join()``.  The boundary is described at once anyway.
+        This describes the boundary and calls :meth:`keep_pending`.  A ``StepObserver`` may postpone
+        that call, as is needed while other ranks still train under DDP's ``join()``.
         """
         self.described()
         postponers = self._announcer.on.defers_last_snapshot
@@ -375,7 +373,7 @@ class SnapshotTaker:
             self.keep_pending()
 
     def _keep_postponed(self) -> None:
-        """Take the final snapshot that an observer has postponed, and wait until it is done."""
+        """Take the final snapshot that :meth:`keep_last` postponed, and wait until it is done."""
         self.keep_pending()
         # The observer's caller may write to the parameters next.
         self.backend.drain()

@@ -421,13 +421,12 @@ class StandaloneBackend:
         return _RestoreResult(small)
 
     def _continue_from(self, version: DurableVersion, *, admitted: bool) -> None:
-        """Record that the run resumes from checkpoint ``version``.
+        """Record that the run resumes from checkpoint ``version``, the parent of its next ones.
 
-        New checkpoints will name it as their parent.  Without a launcher, rank 0 also marks the old
-        checkpoints that may be deleted if the disk fills up.
+        Without a launcher, rank 0 also marks old checkpoints as deletable if the disk fills up.
 
-        ``admitted`` is False if the checkpoint was not loaded, because it belongs to another run or
-        trainer.  The only difference is that :meth:`tell_resume` then prints nothing.
+        ``admitted`` says whether the checkpoint was loaded, and so whether :meth:`tell_resume` will
+        announce it.  A checkpoint of another run or trainer is not loaded.
         """
         if admitted:
             self._resume_to_tell = version
@@ -511,11 +510,11 @@ class StandaloneBackend:
         return self._guard.lock(self._store.directory)
 
     def _add_claims(self, launch: str) -> None:
-        """Have rank 0 create this job's claims, which are named after the ID ``launch``.
+        """Have rank 0 claim the directories for this job, under the job's ID ``launch``.
 
         Every rank also reopens the checkpoint store, so that it can write only while the claim
-        exists.  Other jobs' claims stay until this job's first checkpoint, because this job may
-        only want to read.
+        exists.  Other jobs' claims are not removed until this job writes a checkpoint, because it
+        may have been started only to load one.
         """
         self._open_store(launch)
         if self._environment.rank == 0:
@@ -713,14 +712,14 @@ class StandaloneBackend:
     def _may_write(self, step: int, *, retry: bool) -> bool:
         """Whether the ranks should try to write the checkpoint of ``step``.  All get one answer.
 
-        ``retry`` is False before the first attempt, and True after that has failed.
+        ``retry`` is False for the first attempt, and True for the second.
 
-        - Under a launcher, only the first attempt is allowed.
-        - Without one, an attempt needs the claim on the checkpoint directory, which rank 0 checks.
-          A retry is allowed only if that directory was lost during the first attempt.
+        - Under a launcher, the first attempt is allowed and the second is not.
+        - Without one, this is a collective, and rank 0 checks that the job still has its claim.  A
+          second attempt is allowed only if the checkpoint directory was lost during the first, and
+          the job has got an empty one instead.
 
-        If the job can't continue because it has lost a directory, this also makes all ranks stop at
-        ``step``.
+        If the job has lost a directory for good, this also makes all ranks stop at ``step``.
         """
         if self._environment.context is not None:
             # The coordinator watches the directories.
@@ -833,10 +832,10 @@ class StandaloneBackend:
         """Do nothing: memory for ``tensors`` is reserved only when a checkpoint is written."""
 
     def is_quiet(self) -> bool:
-        """Return False, so that the optimizer's pre-hook never takes this backend for idle.
+        """Return False, so that the optimizer's pre-hook never skips :meth:`barrier`.
 
-        True would promise that :meth:`statistics` are unchanged since the previous update.  But any
-        boundary may have written a checkpoint, which changes them.
+        True would also promise that :meth:`statistics` are the same as at the last optimizer step.
+        But any boundary may have written a checkpoint, which changes them.
         """
         return False
 

@@ -178,11 +178,10 @@ class Boundaries(Generic[_Description]):
             self.state = _QUICK_ONLY
 
     def end_deferral(self) -> None:
-        """Stop tracking a boundary that has no full description, before a new one is made.
+        """Stop tracking the boundary if it has no full description; a substitute takes its place.
 
-        The next :meth:`describe` then counts as an ordinary description, not as a substitute.  If a
-        substitute is held, it becomes the tracked boundary.  This is a separate call so that a
-        deferred description is not tried again if making it fails.
+        Call it before making a full description, so that :meth:`describe` does not store that as a
+        substitute.  It is a separate call so that a description that fails is not tried again.
         """
         if self.state is _SUBSTITUTED:
             self.state = _DESCRIBED
@@ -209,10 +208,10 @@ class Boundaries(Generic[_Description]):
             self.state = _CAPTURED
 
     def drop_substitute(self) -> None:
-        """Forget the substitute's description, if there is one, so the boundary is missed again.
+        """Forget the substitute, if there is one, so that the tracked boundary is missed again.
 
         Call it before a save from which training may resume.  A substitute lies in the middle of a
-        gradient accumulation, and a snapshot would lack the accumulated gradients.
+        gradient accumulation, and its snapshot would lack the accumulated gradients.
         """
         if self.state is _SUBSTITUTED:
             self.state = _MISSED
