@@ -162,7 +162,7 @@ class RunState:
 
     @contextmanager
     def showing_step(self, step: int) -> Iterator[None]:
-        """Make ``session.step`` report ``step``, as an own step, inside the ``with`` block.
+        """Make ``session.step`` read ``step - step_offset`` inside the ``with`` block.
 
         A boundary may be described before :attr:`step` has advanced to it.  The script's
         ``state_dict()`` methods may read ``session.step`` then, and must see that boundary's step.
@@ -176,9 +176,9 @@ class RunState:
     def follow_trainer(self, step: int) -> None:
         """Continue the step count from ``step``, where an earlier run or trainer has stopped.
 
-        It sets :attr:`step` and :attr:`inherited_step`, so that this step is not saved again.  It
-        also drops what was restored for the checks of loss spikes, overflows and restarts.  A
-        ``step`` of 0 changes nothing.
+        That step's snapshot remains the earlier run's, and is not saved again.  The state that was
+        restored for the checks of loss spikes, overflows and restarts is dropped.  A ``step`` of 0
+        changes nothing.
         """
         if step:
             if self.restored_left is not None and self.restored_left["step"] == self.step:
@@ -190,14 +190,14 @@ class RunState:
             self.restored_inventory = None
 
     def follow_size(self, small: Mapping[str, Any], own_step: int, *, in_launch: bool) -> None:
-        """Adjust ``total_steps`` and ``total_updates`` for changes in the number of ranks.
+        """Shift ``total_steps`` and ``total_updates`` to account for the run's resizes.
 
-        It loads the history of those resizes from ``small``.  If the number of ranks has just
-        changed, it also tells ``training.hyperparameters``, so that the schedules can adapt.  Call
-        it before ``small`` is restored.
+        A resize is a change in the number of ranks.  Earlier ones are read from ``small``.  If this
+        restore is a resize too, it is passed to ``training.hyperparameters``, so that the schedules
+        can adapt.  The caller must call this before it loads ``small``.
 
         Args:
-            small: the non-tensor state of the snapshot.
+            small: the non-tensor state of the snapshot that is being restored.
             own_step: the steps that this Session had completed in that snapshot.
             in_launch: whether the snapshot was saved during the current ``ftrain launch``.
         """
@@ -211,9 +211,9 @@ class RunState:
             self.total_updates += update_shift - old_update_shift
 
     def end_at(self, own_step: int) -> None:
-        """Move ``total_steps`` so that this Session ends after ``own_step`` steps of its own.
+        """Set ``total_steps`` so that this Session ends once it has completed ``own_step`` steps.
 
-        A trainer calculates that number after a resize.  The history of resizes records the shift.
+        A trainer calls this if a new number of ranks has changed how many steps its epochs take.
         """
         assert self.total_steps is not None
         added_steps = own_step + self.step_offset - self.total_steps
@@ -481,16 +481,16 @@ class RunState:
     ) -> Mapping[str, Any]:
         """Load non-tensor state that another replica group has sent, to catch up with that group.
 
-        This rank derives an RNG state of its own from the sender's, and adjusts its data position.
-        Returns the state of the sender's strategy (such as DiLoCo), for the caller to load.
+        This rank takes the sender's step, data position and script values, and derives a new RNG
+        state from the sender's.  If it has just restored that same step, it keeps its own values
+        and RNG state.  Returns the sender's strategy state (DiLoCo's, say), for the caller to load.
 
         Args:
             encoded: the sender's ``small``, as bytes.
             group: the number of this rank's replica group, which goes into the derived RNG state.
-            optimizer_state: if False, the optimizers keep their state and take only the
-                hyperparameters.
-            alike: whether the two groups are set up alike.  If not, the state comes from the
-                sender's rank 0, and its data position is loaded only if all groups share one.
+            optimizer_state: if False, the optimizers take only the sender's hyperparameters.
+            alike: False if the groups may differ in size or sharding.  The data position is then
+                loaded only if all groups must be at the same position.
         """
         small = decode_tree(encoded, self.training.device)
         for name, value in self.training.objects.items():
@@ -613,13 +613,13 @@ class Boundary:
         return self.layout_changes is not None
 
     def written(self) -> str:
-        """Return the name of a tensor that was freed or written to since the boundary.
+        """Return the name of a tensor that was freed or written to since the boundary, or "".
 
-        Returns "" if it finds none.  It does not look for every write:
+        A result of "" does not rule out every write:
 
-        - A quick description has version counters for only a sample of the optimizer state.
-        - Tensors that no optimizer owns are skipped if :meth:`stands` checks their counters, which
-          is when ``writes`` is not None.
+        - For a quick description, only a sample of the optimizer state is checked.
+        - If the boundary was made with ``counted=True``, writes to tensors that no optimizer owns
+          are not checked here.  :meth:`stands` checks those.
         """
         for tensor in self.tensors:
             if tensor.gone:
@@ -639,7 +639,7 @@ class Boundary:
 
         - No step has begun since the boundary.
         - There are no such tensors.
-        - Their version counters were recorded as reliable, and have not changed.
+        - The boundary was made with ``counted=True``, and their version counters have not changed.
 
         Args:
             step: the steps that the rank has completed by now.

@@ -292,10 +292,10 @@ class TrainingState:
         self._attached[prefix], self._layout = (tensors, signature), None
 
     def restored(self, prefix: str) -> bool:
-        """Whether the last load included the extra tensors that :meth:`attach` added as ``prefix``.
+        """Whether the last load restored the tensors of an ftrain feature, such as DiLoCo.
 
-        It is False if the snapshot lacked them, or was saved with other settings of the feature
-        that owns them.  Before any load it is True.
+        The feature has added them with :meth:`attach`, under names that begin with ``prefix/``.
+        False means that the snapshot lacked them or had other settings.  True before any load.
         """
         return f"{prefix}/" not in self._unsaved
 
@@ -400,11 +400,11 @@ class TrainingState:
         return self._described, small
 
     def write_witnesses(self) -> tuple[StateTensor, ...]:
-        """Return the tensors to watch for in-place writes after a ``describe(quick=True)``.
+        """Return the tensors that a caller should watch to notice writes after :meth:`describe`.
 
-        The result has the tensors of the newest :meth:`describe`, but leaves out most optimizer
-        state to save time.  The first and last few state tensors are enough, because a script
-        writes to optimizer state as a whole, or together with its parameter.
+        The result has all the described tensors, except for most of the optimizer state.  To save
+        time, only the first and last few state tensors are included.  They are enough, because a
+        script writes to optimizer state as a whole, or together with its parameter.
         """
         if self._witnesses[0] is not self._described:
             names = self.named_parameters()
@@ -418,10 +418,10 @@ class TrainingState:
         return self._witnesses[1]
 
     def release(self) -> None:
-        """Free the tensor copies that ``state_dict()`` calls made for :meth:`describe`.
+        """As a step begins, drop the references to the nested tensors of :meth:`describe`.
 
-        It is called as a step begins.  It also makes later snapshots save the ``requires_grad``
-        flags, even if the restored checkpoint had none.
+        That frees those which ``state_dict()`` made as copies.  From this call on, snapshots also
+        save the ``requires_grad`` flags, even if the restored checkpoint had none.
         """
         if self._unreleased:
             self._unreleased = False
@@ -472,10 +472,10 @@ class TrainingState:
         }
 
     def keep_nested(self) -> Callable[[], dict[str, torch.Tensor]]:
-        """Back up the newest small tree's nested tensors on the CPU; return a function to restore.
+        """Copy the nested tensors to the CPU, and return a function that puts their values back.
 
-        The returned function copies the backups into the live tensors, and returns those by name
-        for :meth:`reload_small`.  Tensors that change only in an optimizer step get no backup.
+        That function returns the live tensors by name, for :meth:`reload_small`.  Only the newest
+        small tree's tensors are copied, without those that change only in an optimizer step.
         """
         return self._extraction.keep()
 
@@ -513,9 +513,9 @@ class TrainingState:
         )
 
     def set_unequal(self, unequal: Unequal) -> None:
-        """Record what was found to differ between DDP's replicas, so each rank saves its own copy.
+        """Record what differs between DDP's replicas, so that each rank saves its own copy of it.
 
-        ``unequal`` is one of: nothing, the optimizer state, or the parameters as well.
+        ``unequal`` is what differs: nothing, the optimizer state, or the parameters as well.
         """
         if unequal is not self.unequal:
             self.unequal, self._layout = unequal, None
@@ -523,12 +523,11 @@ class TrainingState:
             self._holdings = {key: found.get(key, held) for key, held in self._holdings.items()}
 
     def replication_notice(self) -> str:
-        """Return a hint that tells the user how to store an optimizer's state once, not per rank.
+        """Return a hint that an optimizer's state could be saved once instead of by every rank.
 
-        Every rank saves its own state of an optimizer that may differ between replicas.  The hint
-        names the first such optimizer that has replicated parameters, wraps no other optimizer, and
-        does not declare whether its state is replicated.  Returns "" if there is no such optimizer,
-        or if the replicas were found to differ.
+        The hint names the first optimizer that is saved by every rank although its parameters are
+        replicated.  Wrapper optimizers are ignored, as are those that declare whether their state
+        is replicated.  Returns "" if no optimizer qualifies, or if replicas were found to differ.
         """
         own = key_of([self.rank])
         for name in () if self.unequal else sorted(self.layout().per_rank):
@@ -679,11 +678,11 @@ class TrainingState:
     def counterpart(
         self, small: dict[str, Any], read: Callable[[int], dict[str, Any]], ranks: int
     ) -> dict[str, Any]:
-        """Return ``small`` unchanged, as the saved non-tensor state that this rank should load.
+        """Return ``small`` unchanged.  A subclass may return another rank's saved state to load.
 
-        ``small`` is the state that was read for this rank's number.  After a resize, Megatron's
-        subclass looks for a saved rank with the same part of the model instead.  ``read(rank)``
-        returns a saved rank's state, and ``ranks`` is the saved run's number of ranks.
+        Megatron's does so after a resize, to get the saved rank with the same part of the model.
+        ``small`` is the non-tensor state that was read for this rank, ``read(rank)`` reads that of
+        any saved rank, and ``ranks`` is the saved run's number of ranks.
         """
         return small
 
@@ -899,11 +898,11 @@ class TrainingState:
             self._take_parameters()
 
     def _take_parameters(self) -> None:
-        """Add the models' and optimizers' new parameters to the list, each with a name and holding.
+        """Give each new parameter of the models and optimizers a snapshot name and a holding.
 
-        After the first call, a sharded model's parameter is added only if an optimizer holds it.
-        The reason is that between forward and backward, an FSDP2 module may show unsharded copies
-        in place of its parameters.
+        The parameter is also added to ``_parameters``.  After the first call, a sharded model's
+        parameter is added only if an optimizer holds it, because between forward and backward an
+        FSDP2 module may show unsharded copies in place of its parameters.
         """
         missing = set(_owned(self._optimizers.values())) - self._names.keys()
         first = not self._names
@@ -1100,8 +1099,8 @@ def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
 def _state_of(value: Any) -> Any:
     """Return ``value.state_dict()``, but avoid the two GPU synchronizations of a GradScaler.
 
-    If a scaler's scale and growth tracker are on the GPU, the result has an ``Item`` for each: a
-    wrapper around the tensor, which stands for its number and is decoded as that number.
+    For a scaler on a GPU, the scale and the growth tracker stay tensors in the result.  Each is
+    wrapped in an ``Item``, so that a restore gets it back as a plain number.
     """
     if getattr(type(value), "state_dict", None) is not torch.amp.GradScaler.state_dict:
         return value.state_dict()

@@ -210,10 +210,10 @@ class Kept:
         return {key: _value(place) for key, place in self._places().items()}
 
     def in_parts(self) -> set[tuple[object, str]]:
-        """Return which variables and attributes are kept in parts, and which parts are saved.
+        """Return the names of the values that are kept in parts, and of their saved attributes.
 
-        Both are in one set.  An attribute appears as ``(id(its object), name)``, and a variable as
-        ``(its module or scope, name)``.
+        The check for unsaved values skips these.  An attribute is named ``(id(its object), name)``,
+        and a variable ``(its module or scope, name)``.
         """
         found: set[tuple[object, str]] = set()
         for place in self._places().values():
@@ -264,9 +264,9 @@ class Kept:
     def start(self, *, resumed: bool) -> str:
         """Assign the pending values as the training loop begins, and return a warning or "".
 
-        The warning names the kept values that are missing from the restored snapshot.  They are
-        also noted for the restart check.  The result is "" if none is missing, if the run was not
-        ``resumed``, or if the loop has started before in this process.
+        The warning names the kept values that the restored snapshot lacks.  The result is "" if it
+        lacks none, if ``resumed`` is False (a new run), or if this process has started the loop
+        before.
         """
         self.before_start()
         # If the loop has started before, this is a recovery in place.
@@ -288,10 +288,10 @@ class Kept:
         )
 
     def before_batch(self) -> None:
-        """Count a batch that is about to be drawn; at the first one, stop matching objects.
+        """Count a batch that is about to be drawn.  The count begins again with each restore.
 
-        The count begins again with each restore.  The first batch also drops the pending values of
-        saved objects that the script will not create again, such as those of a finished epoch.
+        The first batch ends the matching of live objects with saved ones.  It also drops pending
+        values of objects that the script will not create again, such as those of a finished epoch.
         """
         self._batches += 1
         if self._batches > 1:
@@ -316,11 +316,10 @@ class Kept:
     def put_back(
         self, saved: Mapping[str, Any], device: torch.device, chosen: Callable[..., bool]
     ) -> None:
-        """Reset the kept values that ``chosen`` selects to their entries in ``saved``.
+        """Reset some of the kept values to their entries in ``saved``, an earlier :meth:`state`.
 
-        ``saved`` is an earlier result of :meth:`state`.  ``chosen`` gets three arguments: the live
-        value, its entry in ``saved``, and its entry in the current :meth:`state`.  ``device`` is
-        used to decode tensors.
+        A value is reset if ``chosen(live value, saved entry, entry in the current state())`` is
+        true.  ``device`` is used to decode tensors.
         """
         self.device, now = device, self.state()
         for key, place in self._places().items():

@@ -71,9 +71,9 @@ def can_keep(value: Any) -> bool:
 def is_kept_in_parts(value: object) -> bool:
     """Whether ``ftrain.keep`` saves ``value`` attribute by attribute, and not whole.
 
-    This holds for classes, functions and most instances of custom classes.  It does not hold for
-    built-in values, objects of ftrain, torch, NumPy or the standard library, dataclasses that a
-    snapshot can store, objects with ``state_dict`` and ``load_state_dict``, or iterators.
+    True for classes, functions and most instances of custom classes.  False for iterators, storable
+    dataclasses, objects with ``state_dict`` and ``load_state_dict``, and instances of classes from
+    ftrain, torch, NumPy or the standard library.
     """
     kind = type(value)
     if issubclass(kind, _BUILT_IN):

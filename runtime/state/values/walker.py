@@ -267,10 +267,10 @@ class Walker:
     def views_of(self, value: Any) -> tuple[View, ...]:
         """Return *views* for ``value``: functions that list its direct items or attributes.
 
-        A ``Watch`` (``watch.py``) calls the views to see whether one of these parts was replaced,
-        which is cheaper than a new reading.  Parts that only ``follows_code`` reads are not listed.
+        A ``Watch`` (``watch.py``) calls them to notice that a part was replaced, which is cheaper
+        than a new reading.  The views do not list closures or a function's globals.
 
-        Returns () if ``value`` is skipped or has no parts to watch, like a file or an enum member.
+        Returns () if ``value`` is in the walker's ``skipped`` ids, or has no parts, like a file.
         Raises UnwatchableError if views would not show a change, as for a tensor.
         """
         if id(value) in self._skipped:
@@ -304,10 +304,10 @@ class Walker:
             raise _TooLargeError
 
     def _affordable(self) -> int:
-        """Return how many items of a container or attributes of an object are worth copying.
+        """Return the most items or attributes that the walker should fetch from one object.
 
-        That many would already exceed the current value's part of the allowance.  The value would
-        then be left out, so copying more would be wasted.
+        Reading that many already exceeds the work that the current value may still use.  The value
+        is then left out, so fetching more would be wasted.
         """
         return (self._units_max - self._reading.units + 1) * ATOMS_PER_UNIT
 
@@ -484,9 +484,9 @@ class Walker:
     def _module(self, module: Module, depth: int) -> None:
         """Add a torch module's parameters, buffers and submodules to the current reading.
 
-        These don't count against the budget's limit on items, because a model has too many.  With
-        ``follows_code``, the module's plain attributes are read too, if its class comes from the
-        script or from torchmetrics.
+        These don't count against the budget's limit on items, because a model has too many.  Plain
+        attributes are read only if the walker was created with ``follows_code=True`` and the
+        module's class comes from the script or from torchmetrics.
         """
         held, kind = self._unkept(id(module), self._attributes(module)), type(module)
         self._seen[id(module)] = module
@@ -607,12 +607,11 @@ def _has_own_attributes(container: type) -> bool:
 def holds_state(kind: type, is_own: Callable[[str], bool] = is_scripts) -> bool:
     """Whether the walker should read the attributes of instances of the class ``kind``.
 
-    - True for namespaces, ``UserDict``, ``UserList``, most dataclasses, and classes with a
-      ``state_dict``.
-    - True if ``is_own`` accepts the name of the class's module.  By default it accepts the script's
-      modules.
-    - Always False for ftrain's and tqdm's classes.  Also False for a data loader, because its
-      position is in its iterator.
+    False for ftrain's and tqdm's classes, and for a data loader, whose position is in its iterator.
+    Otherwise True for:
+
+    - Namespaces, ``UserDict``, ``UserList``, most dataclasses, and classes with a ``state_dict``.
+    - Classes for which ``is_own(module name)`` is true: by default, the script's own classes.
     """
     bases = set(map(id, classes(kind)))
     if is_loader(kind) or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):

@@ -102,10 +102,11 @@ class DirectoryGuard:
     def prepare_checkpoint(self) -> bool:
         """Check this job's claims before a checkpoint is written, and remove other jobs' claims.
 
-        If a claim is missing, this waits several seconds to see whether it comes back.
+        Returns True if a lost checkpoint directory was replaced by an empty one since the last
+        call.  If a claim is missing, this may first wait several seconds for it to come back.
 
-        Returns True if, since the previous call, the checkpoint directory was found deleted or
-        taken over and the job has got an empty one to save into.  False is the normal result.
+        The caller must also check ``claims.lost``, whatever the result.  That is set if the job has
+        to stop, for example because another job has taken over a directory.
         """
         assert self.claims is not None
         self.claims.settle()
