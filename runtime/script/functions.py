@@ -171,18 +171,17 @@ def functions_of(member: Any) -> list[FunctionType]:
 
 
 def is_set_by_class(kind: type, name: str) -> bool:
-    """Whether a method or a property of the class assigns an attribute of this name."""
+    """Whether a method or property of ``kind``, or of a base, assigns the attribute ``name``."""
     members = (member for base in classes(kind) for member in class_members(base).values())
     functions = (function for member in members for function in functions_of(member))
     return any(sets_attribute(function.__code__, name) for function in functions)
 
 
 def may_call_inherited(function: FunctionType, method: str, others: Collection[str]) -> bool:
-    """Whether ``function`` may call a base class's ``method``, or any method named in ``others``.
+    """Whether ``function``, from a subclass of a trainer, may still run the trainer's own loop.
 
-    It is True if the function's bytecode has ``super().method`` or ``SomeClass.method``, or uses a
-    name from ``others`` in any way.  This tells whether an override of a trainer's method still
-    runs the trainer's own loop.
+    ``method`` and ``others`` name the trainer's methods that lead to that loop.  It is True if the
+    code has ``super().<method>`` or ``SomeClass.<method>``, or uses any name in ``others``.
     """
     variables = function.__globals__ | closure_of(function)
     for code in code_in(function.__code__):
@@ -196,9 +195,9 @@ def may_call_inherited(function: FunctionType, method: str, others: Collection[s
 
 
 def runs_script_code(kind: type, *names: str) -> bool:
-    """Whether the class ``kind`` has a method or property in ``names`` that the script defines.
+    """Whether the script, not a library, defines any of the methods or properties ``names``.
 
-    For each name, only the definition that an instance would use counts.  A library's gives False.
+    Each name is looked up in the class ``kind`` and its bases, and the first match counts.
     """
     for name in names:
         definers = (base for base in classes(kind) if name in class_members(base))

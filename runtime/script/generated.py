@@ -75,10 +75,10 @@ def is_same_command(first: Collection[str], second: Collection[str]) -> bool:
 
 
 def is_same_text(before: Sequence[str], now: Sequence[str]) -> bool:
-    """Whether an earlier job's arguments, ``before``, are the same command as this job's, ``now``.
+    """Whether two lists of arguments are the same command, except for what a requeue changes.
 
-    Time stamps and the values of options such as hosts and ports are ignored.  The earlier job's
-    ids are not known, so any id is accepted where ``now`` has one of this job's.
+    ``now`` is this job's list, and ``before`` an earlier job's.  They may differ in time stamps, in
+    options such as hosts and ports, and where ``now`` has this job's id.
     """
     # differs_by_job_id() marks the ids with the character that separates the arguments.
     old, new = (_lasting_text(one).replace("\0", "\n") for one in (before, now))

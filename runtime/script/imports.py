@@ -126,10 +126,9 @@ class ScriptScanner:
             self._read(*self._unread.popleft())
 
     def advance(self) -> bool:
-        """Parse or search one more of the script's files, to add to ``found``, and return True.
+        """Parse or search one more of the script's files, and return whether there was one.
 
-        If no file is left, it fills ``found.attributes`` and returns False.  The result in
-        ``found`` is then complete.
+        The findings go into ``found``, which is complete once this has returned False.
         """
         if self._unread:
             self._read(*self._unread.popleft())
@@ -147,11 +146,11 @@ class ScriptScanner:
         return False
 
     def _search(self, tree: ast.Module) -> None:
-        """Search one parsed file, including its functions' bodies, and record three things.
+        """Record what one parsed file does anywhere in its code, even inside functions:
 
-        - The environment variables that it writes, except those set in ``found.statements``.
-        - The attributes of imported names that it uses, such as ``transformers.Trainer``.
-        - The packages that it patches, by assigning or deleting an attribute.
+        - the environment variables that it writes, except those set in ``found.statements``;
+        - the attributes of imported names that it uses, such as ``transformers.Trainer``;
+        - the packages that it patches, by assigning or deleting an attribute.
         """
         nodes = list(ast.walk(tree))
         aliases = dict(pair for node in nodes for pair in _aliases(node))
@@ -241,11 +240,10 @@ class ScriptScanner:
             self.found.statements.append(statement)
 
     def _requires_own_code(self, library: str) -> bool:
-        """Whether importing ``library`` may also import a package that is the user's own code.
+        """Whether ``library`` declares a requirement that is the user's code and not imported yet.
 
-        An example is peft with a git clone of transformers.  Only declared requirements that are
-        not imported yet are checked.  The fork server should not import such a library: with the
-        user's code loaded, it would have to be replaced, and import torch again.
+        An example is peft with a git clone of transformers.  A fork server that had loaded the
+        user's code would have to be restarted, and import torch again, so it avoids such a library.
         """
         specs = (next(_find_specs(name), None) for name in _missing_requirements(library))
         return any(spec is not None and spec.origin and self._is_own(spec) for spec in specs)

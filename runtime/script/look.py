@@ -48,9 +48,9 @@ Key = tuple[Any, str]
 
 @dataclass(frozen=True, slots=True)
 class Loop:
-    """A function or module of the script that is on the stack, and the line that it has reached.
+    """One frame of the script's stack: the scope of its function or module, and its current line.
 
-    The line tells which of the loops in that code are running.
+    The checks use the line to find the ``for`` and ``while`` loops that the frame is inside.
     """
 
     scope: str
@@ -141,13 +141,13 @@ class Look:
         return id(value) in self.saved or id(value) in self.data or id(value) in self.user
 
     def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
-        """Collect ``owner``, and return its collected attributes as ``(name, value)`` pairs.
+        """Add the object ``owner.value`` and its attributes to this collection.
 
-        It skips attributes that ftrain already saves, and torch's internal attributes of an
-        ``nn.Module`` or an optimizer.  Non-persistent buffers count as attributes.
+        It returns the added attributes as ``(name, value)`` pairs.  These include non-persistent
+        buffers, but not torch's internal attributes or those that ftrain already saves.
 
-        It also records the globals of the Python modules that define the object's classes, in
-        ``modules``, and the names of an ``nn.Module``'s children, in ``models``.
+        It also records the globals of the Python modules that define the object's classes, and the
+        names of an ``nn.Module``'s children.
         """
         kind, key = type(owner.value), id(owner.value)
         self.owners[key] = owner

@@ -76,10 +76,10 @@ def _exits_program(node: ast.AST) -> bool:
 
 
 class LoopExits:
-    """Tells whether the script may leave its training loop before a step's optimizer update.
+    """Tells whether the script may leave its training loop in a step, before the optimizer update.
 
-    If the script does that, ftrain must save the state from before that step.  Such a loop makes
-    ftrain prepare that state in every step, which other loops don't need.
+    After such an exit, ftrain must save the state from before that step.  So it prepares that state
+    in every step of such a loop, and spares other loops this work.
 
     Create this object inside the generator that the loop iterates, such as ``Session.steps()``.
 
@@ -105,13 +105,13 @@ class LoopExits:
         self._awaits_update = self.has_exit and not is_unpredictable
 
     def updating(self) -> None:
-        """Check whether the running ``optimizer.step()`` comes before all of the loop's exits.
+        """Set ``before_update`` to False if every exit of the loop comes after the optimizer step.
 
-        If so, the loop can't be left before a step's update, and :attr:`before_update` becomes
-        False.  Call this during the optimizer's step, because the stack then shows its line.
+        ``before_update`` says that the script may leave the loop before a step's update.  The
+        caller must be inside ``optimizer.step()``, so that the stack shows the line of that call.
 
-        Only the first call checks.  There is no check if the loop has no exit, or if it iterates
-        ``zip`` or ``takewhile``, which can end the loop after a step has begun.
+        It does nothing after the first call, or if the loop has no exit.  Nor does it for a loop
+        over ``zip`` or ``takewhile``, which can end the loop after a step has begun.
         """
         if not self._awaits_update:
             return

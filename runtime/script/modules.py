@@ -33,8 +33,8 @@ def is_scripts(module: str) -> bool:
 def has_met_installed_module() -> bool:
     """Whether :func:`is_scripts` has so far seen a library installed outside ``site-packages``.
 
-    ``pip install --target`` installs libraries that way.  An earlier release of ftrain took them
-    for the script's own code, so the restart check can't fully compare with what it saved.
+    ``pip install --target`` installs libraries that way.  An earlier ftrain release took them for
+    the script's code, so the restart check can't fully compare with that release's checkpoints.
     """
     return any(_installed_files.values())
 

@@ -70,13 +70,12 @@ def remember(value: Any, undo: ExitStack) -> None:
 
 
 class HeldValue:
-    """Remembers which objects ``value`` consists of, so that a restore can overwrite them.
+    """Remembers ``value`` and the objects now nested in it, which a restore overwrites in place.
 
-    The script may keep references to these objects, for example from before the training loop.
-    With ``deep=False``, only ``value`` itself is remembered, and nothing inside it.
+    The script may hold references to these.  With ``deep=False``, only ``value`` is remembered.
 
-    A restore replaces any object that was put into ``value`` later.  Overwriting it is not safe,
-    because it may share memory with a batch or a parameter.
+    An object that the script puts into ``value`` later is replaced and not overwritten, because it
+    may share memory with a batch or a parameter.
     """
 
     def __init__(self, value: Any, *, deep: bool = True) -> None:
@@ -85,13 +84,14 @@ class HeldValue:
         self._children = {key: HeldValue(child) for key, child in held.items()}
 
     def refill(self, live: Any, saved: Any) -> Any:
-        """Overwrite the object ``live`` with ``saved`` if possible; return the object to use.
+        """Restore the value ``saved``, into the script's object ``live`` if possible.
 
-        - If ``live`` is the object that this ``HeldValue`` was created with, and has the type of
-          ``saved``, it is overwritten in place and returned.  Its items are restored likewise.
-        - If that object is a tuple, a new tuple of its restored items is returned.
-        - Otherwise ``saved`` is returned.  That includes a ``live`` that is immutable, or is a
-          NumPy array of another shape.
+        It returns the object that the script should use from now on:
+
+        - ``live``, overwritten in place, with its items restored in the same way;
+        - for a tuple, a new tuple of the restored items;
+        - ``saved``, if ``live`` is not the object that this ``HeldValue`` was created with, is
+          immutable, has another type, or is a NumPy array of another shape.
         """
         if live is not self._value or type(live) is not type(saved):
             return saved
@@ -109,11 +109,11 @@ class HeldValue:
         return live
 
     def merged(self, live: dict[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
-        """Return a dict with the contents of ``saved``, reusing the script's objects where it can.
+        """Restore a container's items, in place where possible, and return them by key.
 
-        ``live`` has a container's current items by key, and ``saved`` has its saved items.  A live
-        item that was already there when this ``HeldValue`` was created is overwritten in place, if
-        possible, and goes into the result.  For all other keys, the result has the saved item.
+        ``live`` has the current items, and ``saved`` the saved ones.  For each key of ``saved``,
+        the result has the saved item, or the live item overwritten with it.  Only items that were
+        in the container when this ``HeldValue`` was created are overwritten.
         """
         return {
             key: self._children[key].refill(live[key], value)

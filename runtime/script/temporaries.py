@@ -21,8 +21,8 @@ _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 def temporaries(frame: FrameType) -> set[str]:
     """Returns the names of the temporaries of the ``for`` loop that ``frame`` is executing.
 
-    They include the loop's targets, such as ``batch`` in ``for batch in ...``.  The set is empty if
-    the frame is not fetching a loop's next item, or if its source is not available.
+    The loop's targets always count.  Other names don't if another function of the file reads them.
+    The set is empty if the frame is not fetching a loop's next item, or has no readable source.
     """
     tree = tree_of_frame(frame)
     loop = advancing_loop(frame, tree)

@@ -95,10 +95,10 @@ class Program:
         return name
 
     def attribute(self, family: str, name: str) -> Name:
-        """Return the :data:`Name` of the attribute ``name`` on an instance of ``family``.
+        """Return the :data:`Name` that identifies ``self.<name>`` in the classes of ``family``.
 
-        That is ``(".Model", "scale")``, for example, if a class of the family ``Model`` sets
-        ``scale``.  If none of its classes does, the result is ``(".", "scale")``.
+        For the family "Model" and the name "scale", that is ``(".Model", "scale")``.  If no class
+        of the family sets the attribute, it is ``(".", "scale")``, where "." means any other class.
         """
         return f".{family}" if family in self._families.get(name, ()) else ".", name
 
@@ -176,9 +176,9 @@ class Program:
         return [value for name in self.names(node, scope) for value in self.bindings.get(name, ())]
 
     def mentioned_in(self, family: str, methods: Iterable[str]) -> set[str]:
-        """Return the variable names, attribute names and strings in the ``methods`` of ``family``.
+        """Return all variable names, attribute names and strings that some methods' code contains.
 
-        If one of them names another method of the family, that method is searched too.
+        ``methods`` names methods of ``family``.  Its other methods count too if these mention them.
         """
         mentioned: set[str] = set()
         pending = list(methods)

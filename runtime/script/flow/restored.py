@@ -22,15 +22,16 @@ _COUNTERS = {"global_step", "current_epoch", "last_epoch"}
 
 
 class Restored:
-    """Collects in ``names`` the variables and attributes that are assigned from restored values.
+    """Finds the variables and attributes that the script computes from restored values.
 
-    It reads the assignments that are likely to run once, when the script starts:
+    The result is the set ``names``.  Only assignments that likely run once, at the start, count:
 
-    - those in the functions on the stack, which ``look`` lists;
+    - those in the functions on the stack (``look.loops``);
     - those in functions with a name like ``setup`` or ``on_train_start``;
     - those under ``if x is None`` in any other code.
 
-    Assignments inside one of the training ``loops``, or after it in its function, don't count.
+    ``loops`` has the training loops, each with its function.  Assignments in or after such a loop
+    don't count.
     """
 
     def __init__(

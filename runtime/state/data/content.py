@@ -121,7 +121,7 @@ class _Reader:
             self._ancestors.pop()
 
     def finish(self) -> Content:
-        """Hashes the files that the datasets name, and returns the final digest.
+        """Hashes the files that the datasets name, and returns the digest with what was left out.
 
         If the files are too many or too large in total, the contents of all of them are left out.
         """
@@ -287,9 +287,10 @@ class _Reader:
     def _fields(self, attributes: dict[str, Any], *, is_record: bool) -> None:
         """Hashes those of an object's ``attributes`` that seem to be data.
 
-        For a dataset, it skips caches, tokenizers, transforms, most of a configuration object, and
-        attributes that describe the process.  ``is_record`` is True for an object inside a dataset,
-        such as one sample.  Then only strings that are named like a path may be skipped.
+        - For a dataset, it skips caches, tokenizers, transforms, most settings, and facts about the
+          process, such as ``rank``.
+        - For one sample or another object inside a dataset (``is_record``), it hashes everything,
+          except that an attribute named like a path is skipped if it does not seem to name data.
         """
         if issubclass(type(attributes.get("data")), np.ndarray | torch.Tensor):
             attributes.pop("root", None)  # torchvision's download folder, which datasets share
@@ -318,14 +319,12 @@ class _Reader:
                 self.add(value, name)
 
     def _text_field(self, name: str, value: Any) -> None:
-        """Hashes the string or path in the attribute ``name``, and any data files that it names.
+        """Hashes ``value``, the string or path in the attribute ``name``, or the files it names.
 
-        It skips a value that seems to be a log, an output, a URL, a path to something other than
-        data, or a fact about the process.  If the value may still name data, it is noted as left
-        out.
+        It skips URLs, paths to logs, outputs or other non-data, and facts about the process, such
+        as a host name.  A skipped value that may still name data is noted as left out.
 
-        Only the name and the text decide this.  Whether the file exists must not, because the run
-        itself may create it.
+        Whether a file exists plays no part in skipping, because the run itself may create the file.
         """
         is_string = issubclass(type(value), str)
         text = str.__str__(value) if is_string else PurePath.__str__(value)

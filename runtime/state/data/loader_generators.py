@@ -14,7 +14,7 @@ from ftrain.runtime.state.random_state import mix
 
 
 class LoaderGenerators:
-    """Replaces and restores the ``generator`` attributes of a loader and its samplers.
+    """Gives a loader and its samplers a new ``generator`` for each epoch, and can undo that.
 
     It remembers the script's own generators and their initial seeds.
     """

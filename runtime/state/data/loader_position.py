@@ -129,8 +129,8 @@ class LoaderPosition(DataPosition):
     def next_epoch(self) -> None:
         """Goes to the start of the next epoch, and skips what is left of this one.
 
-        The ending epoch's state is normally kept, so that a restart can replay that epoch.  An
-        epoch that is sharded over replica groups needs no replay, so its state is dropped.
+        It remembers where this epoch ended, so that a restart can replay that end.  It does not for
+        an epoch that is sharded over replica groups, which follows from the seeds alone.
         """
         super().next_epoch()
         # An epoch that is sharded over replica groups follows from the seeds alone.
@@ -171,7 +171,7 @@ class LoaderPosition(DataPosition):
     # ---- how far the epoch has come, and what kind of data it is
 
     def ledger(self) -> dict[str, Any]:
-        """Returns a dict with the ``epoch``, ``index`` and ``digest`` of the newest batch.
+        """Returns the ``epoch``, ``index`` and ``digest`` of the last batch, for the step's record.
 
         ``digest`` is a hash of the batch's sample indices.  It is "" in a second call for the same
         batch, or if this rank did not draw that batch.
@@ -229,13 +229,14 @@ class LoaderPosition(DataPosition):
     def regroup(self, seeds: Mapping[str, int]) -> None:
         """Reseeds the data's random number generators after a restore on another number of ranks.
 
-        Call it after :meth:`load` and before the next draw.  ``seeds`` has the new seeds, by the
-        generators' names in the saved state.  There are two more effects:
+        The caller must call it after :meth:`load` and before the next draw.
 
-        - The base seeds of the loader and its samplers become those that the script set in this
-          process, instead of the saved ones.
-        - If this rank shuffles by itself with a RandomSampler whose generator gets a new seed, the
-          current epoch's order is shuffled anew with that seed.
+        - Each generator that ``seeds`` names gets that seed.  The keys are as in the saved state.
+        - Where ftrain seeds the loader and its samplers for an epoch, it now starts from the seeds
+          that the script gave them in this process, and not from the saved ones.
+        - If a RandomSampler gets a new seed, the current epoch is reshuffled with that seed.  That
+          is skipped if the ranks have redistributed the epoch's unread samples among themselves,
+          or if the epoch is sharded over replica groups.
         """
         super().regroup(seeds)
         self._generators.seeds = self._generators.set_up_seeds
@@ -310,11 +311,10 @@ class LoaderPosition(DataPosition):
             return self._iterate(lambda: replayed_entries)
 
     def _repeat_old_start(self, saved: dict[str, Any]) -> None:
-        """Reproduces the sample order of an epoch that ftrain 0.1.0 began and saved in ``saved``.
+        """Reproduces the sample order when resuming ``saved``, a position that ftrain 0.1.0 saved.
 
-        When 0.1.0 started the loader's workers, it shuffled once and discarded the result, so this
-        does the same.  If the saved order is that discarded shuffle, it is replaced by the next
-        one, which 0.1.0 really trained on.
+        That release shuffled twice when it started the loader's workers, and trained on the second
+        order.  So this discards one shuffle too, and corrects the saved order if it is the first.
         """
         resharder = self.resharder
         stretch = resharder.stretch
@@ -442,10 +442,10 @@ class LoaderPosition(DataPosition):
     def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
         """Reshards the rest of the epoch over the replica groups, from the next draw on.
 
-        ``seat`` is ``(shards, shard, quota)``: the number of data shards in all groups, the index
-        of this rank's shard, and how many batches are handed out at a time to all shards together.
-        With ``by_sample``, it is the samples in one draw of all groups, the offset of this rank's
-        samples among them, and that total again.
+        ``seat`` says which part of the data this rank gets.  Its totals are over all groups:
+
+        - normally (number of shards, this rank's shard, batches handed out at a time);
+        - with ``by_sample``, (samples per draw, this rank's offset among them, samples per draw).
 
         It does nothing if ``seat`` is unchanged, if the groups draw by turns, or if the epoch can't
         be sharded over them.
