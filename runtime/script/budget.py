@@ -57,10 +57,10 @@ class Budget:
         return replace(self)
 
     def work_for_one_value(self, after: int = 0) -> int:
-        """Returns how much of the remaining ``work`` may be spent on reading one value.
+        """Returns how many units of work may be spent on reading one of the script's values.
 
-        That is half of it, so that later values still get some, but always enough for a number or a
-        small tensor.  One unit is about the cost of reading one small Python object.  With
-        ``after``, the answer is for the time when that many more units have been spent.
+        One unit is about the cost of reading one small Python object.  The result is half of
+        ``self.work - after``, so that later values still get some, but always enough for a number
+        or a small tensor.  ``after`` is work that has not been subtracted from ``self.work`` yet.
         """
         return max((self.work - after) // 2, _VALUE_UNITS_MIN)

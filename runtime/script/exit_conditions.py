@@ -68,9 +68,9 @@ def exit_taken(exits: LoopExits) -> Exit | None:
 def exit_ahead(exits: LoopExits) -> Exit | None:
     """Returns the exit that the loop is about to take in the rest of this iteration.
 
-    That is the first exit below the current line whose condition is already true, and reads no
-    variable that is assigned below the current line.  A condition with a call is not considered.
-    Returns None if there is no such exit, or if the loop's source or frame is missing.
+    That is the first exit below the current line whose condition is already true.  It ignores an
+    exit that comes after a ``continue``, or whose condition has a call or reads a variable that is
+    assigned further down.  Returns None if none is found, or the loop's source or frame is missing.
     """
     frame = exits.frame()
     if exits.source is None or frame is None:
@@ -91,12 +91,12 @@ def still_holds(
     """Whether the condition that made the saved run leave its loop is true in this launch too.
 
     For example, ``step >= max_steps`` is no longer true if the user has raised ``max_steps``.  The
-    step and the loop's counters get the values of the saved run's last step, and other variables
-    have their present values.  Call this after the restore and before the first step.
+    Session's step and the ``for`` loop's variables are taken as of the saved run's last step, and
+    other variables as they are now.  Call this after the restore and before the first step.
 
     Args:
         condition: the saved text of the condition.  Its exit may be in an inner loop.
-        last_indices: the values that the loop's integer variables had at that exit.
+        last_indices: the values that the ``for`` loop's integer variables had at that exit.
         kept: the names of the variables that the restore has set.
 
     Returns:

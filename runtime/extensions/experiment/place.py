@@ -102,8 +102,8 @@ def _is_launcher(frame: FrameType) -> bool:
 def _text(value: Any, depth: int) -> str:
     """Returns a number, string or path, or a small container of these, as text.
 
-    Returns "" for any other value, because it may be large, or differ between processes.  Time
-    stamps in strings are masked.  ``depth`` is the number of containers around ``value``.
+    Time stamps in strings are masked.  Any other value gives "", because it may be large or differ
+    between processes.  ``depth`` counts the containers around ``value``, to limit the nesting.
     """
     kind = type(value)
     if issubclass(kind, int | float | np.number):
@@ -180,13 +180,12 @@ def _trainer_attribute(owner: Any, name: str) -> Any:
 
 
 def add_outputs(call: TrainerCall, *, files: bool = True) -> None:
-    """Finds the paths that the script writes to, and stores them in ``call``.
+    """Finds the script's output paths, and stores them in ``call``.
 
     It looks for names like ``out_dir`` among the script's variables, and a few levels inside them,
-    as in ``args.out_dir``.  ``call`` is unchanged if there is none.
+    as in ``args.out_dir``.  If it finds no path, it changes nothing.
 
-    - ``call.output`` gets the first path whose name ends in "dir" or "folder".  If no name does, it
-      gets the first path found.
+    - ``call.output`` gets the first path whose name ends in "dir" or "folder", or else the first.
     - ``call.other_outputs`` gets the other paths, by name.
 
     With ``files=False``, only names that end in "dir" or "folder" are considered.
@@ -266,9 +265,9 @@ def _absolute(value: Any) -> str:
 def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> tuple[Folder, str]:
     """Compares the output paths of the ``saved`` run with those of this launch, ``now``.
 
-    Returns how the most changed path differs, and a phrase that tells the user so.  From least to
-    most, a path is the same (the phrase is then ""), has another time stamp, has another job id, or
-    is another path altogether.  ``ids`` are this job's ids from a scheduler such as Slurm.
+    Returns the greatest difference of any path, and a phrase about it for the user.  The order is
+    ``SAME`` (with the phrase ""), ``TIME`` (a new time stamp), ``JOB`` (a new job id), ``OTHER``.
+    ``ids`` are this job's ids from a scheduler such as Slurm.
     """
     changes = [(_main_change(saved, now, ids), saved.output, now.output)]
     for name, new in now.other_outputs.items():
@@ -285,17 +284,16 @@ def folder_change(saved: Identity, now: Identity, ids: Collection[str] = ()) -> 
 
 
 def _main_change(saved: Identity, now: Identity, ids: Collection[str]) -> Folder:
-    """Returns how this launch's output folder, ``now.output``, differs from the saved run's.
+    """Returns how this launch's output folder differs from the saved run's.
 
-    The result is ``Folder.SAME`` also in these cases:
+    It may be the same, have a new time stamp, have a new job id (``ids`` are this job's), or be
+    another folder.  It also counts as the same if:
 
-    - Either folder is unknown.
-    - The paths are equal relative to the run directory or to the working directory, as after a copy
-      of the whole project.
-    - The folder seems to have been moved: it has the same name, and its old parent is gone.  This
-      does not apply to a Session's folder inside the working directory, which may not exist yet.
-
-    ``ids`` are this job's ids from the scheduler, to recognize paths that differ only by a job id.
+    - either folder is unknown;
+    - the paths are equal relative to the run directory or to the working directory, as after a copy
+      of the whole project;
+    - it seems to have been moved: it has the same name, and its old parent is gone.  A Session's
+      folder inside the working directory never counts as moved, since it may not exist yet.
     """
     if not (saved.output and now.output):
         return Folder.SAME

@@ -194,11 +194,11 @@ def _add_layers(found: Description, layers: Iterable[torch.nn.Module]) -> None:
 def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> None:
     """Adds each optimizer's class and hyperparameters to ``found``.
 
-    It also adds the settings of the other objects whose state ftrain saves, such as learning rate
+    It also adds the settings of the other objects that ftrain saves, such as learning rate
     schedulers.  With a trainer (``is_trainer``), it adds only the schedulers among them.
 
-    If the script has already loaded its own checkpoint, the initial values are lost.  Those objects
-    are then described as ``UNKNOWN``, and so is a learning rate without an ``initial_lr``.
+    If the script has already loaded its own checkpoint, initial values are lost.  ``UNKNOWN`` is
+    then added for each of the other objects, and for a learning rate without an ``initial_lr``.
     """
     training, is_loaded = run.training, has_stepped(run)
     for name, optimizer in training.optimizers.items():
@@ -225,7 +225,10 @@ def _add_optimizers(found: Description, run: RunState, *, is_trainer: bool) -> N
 
 
 def lines_of_callers() -> dict[int, int]:
-    """Returns the current line of each of the script's frames on the stack, by the frame's id."""
+    """Returns the current line of each of the script's frames on the stack, by the frame's id.
+
+    A new Session records these lines, to tell the loops around its creation from training loops.
+    """
     return {id(frame): line_of(frame) for frame in script_frames()}
 
 
@@ -264,11 +267,11 @@ class LoopValues:
         return {_key(name): text for name, text in self._texts.items()}
 
     def differences(self, stored: Mapping[str, str], given: Circumstances) -> list[Difference]:
-        """Returns how the loop's code and values differ from the saved description ``stored``.
+        """Returns how the loop's code and values differ from ``stored``, their saved description.
 
-        ``stored`` is an earlier launch's result of :meth:`stored`.  A difference is left out if:
+        A difference is left out if:
 
-        - ``given`` explains it, for example by another number of ranks;
+        - the launch's circumstances, ``given``, explain it, such as another number of ranks;
         - the value can't affect training, as when it is only logged;
         - the value is computed from the clock, from a fact about the process such as its attempt
           number, or from restored state such as the step.

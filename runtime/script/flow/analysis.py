@@ -149,11 +149,11 @@ class ScriptAnalysis:
         return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
 
     def family(self, owner: Owner) -> str:
-        """Returns the name of the owner's topmost base class that the analysed source defines.
+        """Returns the name of the owner's topmost class among those that the source defines.
 
-        That is the owner's own class if the source defines none of its bases, and "" if the source
-        does not define that class either.  The analysis uses this name for all classes with that
-        base, so that a subclass and its base have the same attributes.
+        If the source has ``class A(nn.Module)`` and ``class B(A)``, an ``A`` and a ``B`` both give
+        "A", so the analysis takes their attributes for the same.  The result is "" if the source
+        does not define the owner's class.
         """
         kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
         own = next(iter(own_classes(kind)), kind)
@@ -162,10 +162,9 @@ class ScriptAnalysis:
     def is_only_logged(self, owner: Owner) -> bool:
         """Whether the script uses the object ``owner`` at most for logging, and not for training.
 
-        That holds if training uses none of the variables and attributes that refer to the object.
-        If it does use such an attribute, the same test is applied to the object that has the
-        attribute.  The answer is always False for a class, a function, and an object that ftrain
-        saves.
+        That holds if training uses no variable or attribute that refers to the object.  An
+        attribute such as ``stats.meter`` does not count if ``stats`` itself is only logged.  The
+        answer is always False for a class, a function, and an object that ftrain saves.
         """
         look = self.look
         pending = [owner]
@@ -282,9 +281,8 @@ class ScriptAnalysis:
     def _of_callback(self, scope: Scope) -> Accesses:
         """Returns the names that the hook ``scope`` reads and writes.
 
-        The result's ``touched``, the set of all names that the hook changes, leaves out the hook's
-        own local variables, because each call gets new ones.  A generator keeps its locals while it
-        is suspended, so they are not left out.
+        The hook's local variables are removed from the changed names (``touched``), because each
+        call gets new ones.  A generator's are not removed, because they last while it is suspended.
         """
         seen = self._liveness.of_function(scope)
         if _yields(scope):

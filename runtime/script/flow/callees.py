@@ -223,7 +223,7 @@ class Names:
         """Whether ``node``, a statement or expression in a function, does no more than log or save.
 
         It may also test conditions, and assign local variables that prepare the output, such as a
-        message or a path.  A function of the script is a logger if all of its statements pass.
+        message or a path.  A function is a logger if this holds for all of its statements.
         """
         if isinstance(node, ast.Expr):
             is_logged = isinstance(node.value, ast.Call) and self.only_logs(node.value)
@@ -311,10 +311,9 @@ class Names:
     def _pending(self, bindings: list[Any], home: ast.AST, *, is_unset: bool) -> list[Any]:
         """Returns those ``bindings`` of a variable that may still replace its live value.
 
-        A binding inside the training loops always may.  If this resolver has no loops, the same
-        holds for a binding inside its function.  If the variable is now None or unset
-        (``is_unset``), any other binding that may still run is included too.  ``home`` is the
-        function or module that the variable belongs to.
+        These are the bindings inside the training loops, or inside this resolver's function if it
+        has no loops.  If the variable is now None or unset (``is_unset``), all other bindings that
+        may still run are included.  ``home`` is the function or module that owns the variable.
         """
         line = self._running_line(home)
         pending = []

@@ -50,9 +50,10 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """A summary of some code without its logging: its digest, and the names that it reads and sets.
+    """What a launch compares of one function, or of a frame's training loops, without logging.
 
-    The code is one function, or a frame's training loops.  The digest is "" if it only logs.
+    It has the code's digest, the outside variables that the code reads, and the attributes that it
+    uses or sets.  The digest is "" if the code only logs.
     """
 
     digest: str
@@ -70,7 +71,11 @@ class Code:
 
 @dataclass(frozen=True, slots=True)
 class RunningLoops:
-    """The syntax nodes of the training loops in one running function or module."""
+    """The training loops of one running function or module, as syntax trees to hash and analyse.
+
+    These are its outermost running loop, and its other loops that call ``steps()``, ``epochs()`` or
+    ``begin_step()``.  A loop around the Session's creation, such as a sweep, does not count.
+    """
 
     # The module's name, followed by ":" and the qualified name if it is a function.
     scope: str
@@ -99,13 +104,11 @@ def code_of(function: FunctionType, *, released: bool = False, owner: object = N
 
 
 def running_loops(frame: FrameType, set_up_line: int) -> RunningLoops | None:
-    """Finds the training loops in the source of the frame's function or module.
+    """Returns the training loops of the frame's function or module; None if it is in none now.
 
-    These are the outermost loop that the frame is in now, and any other outermost loop there that
-    calls ``steps()``, ``epochs()`` or ``begin_step()``.  Returns None if the frame is in no loop.
-
-    ``set_up_line`` is the line that the frame was at when the Session was created.  Loops around
-    that line, such as a sweep's, are ignored.
+    These are the outermost loop that the frame is in, and any other outermost loop there that calls
+    ``steps()``, ``epochs()`` or ``begin_step()``.  ``set_up_line`` is the frame's line when the
+    Session was created.  Loops around that line, such as a sweep's, are ignored.
     """
     tree = file_of(frame.f_code.co_filename).tree
     functions = [node for node in nodes_in(tree) if _is_function_at(node, frame)]

@@ -78,18 +78,17 @@ class Judge:
         return False
 
     def is_for_logs(self, changed: ast.AST) -> bool:
-        """Returns False, so that a write into a library's object, ``changed``, is an effect.
+        """Whether ``changed``, a library's object that the script writes into, is only logged.
 
-        A subclass returns True for an object that the library only logs, such as the ``logs`` dict
-        that Trainer gives to a callback.
+        This base class returns False.  An example is the ``logs`` dict of a Trainer's callback.
         """
         return False
 
     def is_handed_back(self, returned: ast.AST) -> bool:
-        """Returns False, so that the expression in a ``return`` counts as the function's result.
+        """Whether ``returned``, the value of a ``return``, only gives a library's object back.
 
-        A subclass returns True if a callback only returns what a library passed to it, as in
-        Trainer's ``return control``.  Such a ``return`` is not an effect.
+        This base class returns False.  An example is ``return control`` in a Trainer's callback,
+        which does not affect training.
         """
         return False
 
@@ -254,9 +253,9 @@ class Influence:
 
     @property
     def _receivers(self) -> Name:
-        """The graph node that stands for the objects on which the current function is called.
+        """The graph node that stands for ``self`` in the function that is being analysed.
 
-        If the script calls ``meter.update()``, this node of ``update`` depends on ``meter``.  So an
+        If the script calls ``meter.update()``, the node for ``update`` depends on ``meter``.  So an
         effect inside ``update``, or in a function that it calls, makes ``meter`` relevant.
         """
         return self._scope.key, "<self>"

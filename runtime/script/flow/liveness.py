@@ -75,9 +75,9 @@ class Accesses:
             self.always_advanced |= later.always_advanced
 
     def write(self, names: list[Name]) -> None:
-        """Record that ``names`` are assigned or changed in place, after the accesses so far.
+        """Record that the code next assigns ``names``, or changes them in place.
 
-        A name whose earlier value may already have been read is also added to ``updated``.
+        If it may have read a name's old value before, as in ``x += 1``, the name counts as updated.
         """
         self.written.update(names)
         self.touched.update(names)
@@ -137,9 +137,9 @@ class Liveness:
     def of_forward(self) -> Accesses:
         """Return the accesses of calling a model, combined from all ``forward`` methods.
 
-        The result's ``written`` and ``periodic`` sets are left empty, because a value that
-        ``forward`` writes in some steps only is usually a cache.  If this is called again while a
-        ``forward`` is being analysed, it returns no accesses, which ends the recursion.
+        The result has their reads.  Their writes are left out of the two sets that list what steps
+        write (``written`` and ``periodic``), because what ``forward`` writes in some steps only is
+        usually a cache.  A recursive call, for a model inside a model, returns no accesses.
         """
         if self._in_forward:
             return Accesses()
@@ -203,11 +203,11 @@ class Liveness:
     def _branch(self, node: ast.If, rest: list[ast.AST], scope: Scope, seen: Accesses) -> None:
         """Add the accesses of an ``if`` statement's condition and both branches to ``seen``.
 
-        ``rest`` is empty unless the ``if`` body ends in ``return``, ``continue`` or ``break``.  It
-        then has the statements after the ``if``, which count as a part of the ``else`` branch.
+        Writes in the branches are recorded as happening in some steps only.  If the condition tests
+        an option, as ``if args.use_ema`` does, they are recorded as perhaps never happening.
 
-        Writes in the branches count as ``periodic``: they happen in some steps only.  If the
-        condition tests an option, they may never happen, and so don't count as ``written``.
+        If the ``if`` body ends in ``return``, ``continue`` or ``break``, ``rest`` has the
+        statements after the ``if``.  They count as a part of the ``else`` branch.
         """
         self._read(node.test, scope, seen)
         taken = self._block(node.body, scope, Accesses())

@@ -1,4 +1,4 @@
-"""Collects the names that some functions use, together with all code that they may call.
+"""Finds all code that some functions may call, and collects the names that this code uses.
 
 Code *mentions* a name if its bytecode uses a global or an attribute of that name.  The search goes
 through live objects and knows no types.  If a function mentions ``update``, then the ``update`` of
@@ -36,9 +36,9 @@ _CALLED_BY_TORCH = {"forward", "backward"}
 class Mentions:
     """Finds the functions that given code may call, and collects the names that they mention.
 
-    It reads only the script's own functions and those in ``packages``, which are top-level package
-    names.  Call :meth:`offer` with the variables that the code can see, and :meth:`follow` with the
-    starting points.  The results are then in ``names``, ``functions`` and ``complete``.
+    It reads only the script's own functions and those in the top-level ``packages``.  Call
+    :meth:`offer` with the variables that the code can see, and :meth:`follow` with the starting
+    points.  Then read ``names`` and ``functions``, which lack some if ``complete`` is False.
     """
 
     def __init__(self, packages: Collection[str]) -> None:
