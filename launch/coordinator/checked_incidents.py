@@ -55,12 +55,11 @@ class CheckedIncidents:
             self._waiting = stored
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
-        """Makes an incident's record wait for the restart checks of ``nodes``.
+        """Holds back an incident's record until ``nodes`` have sent their restart checks.
 
-        It is called once all ``nodes`` have completed a step after the incident. An older record
-        that still waits is published first, with the checks that have arrived. The new record is
-        published at once if all of its checks have already arrived, or if this restart can't be
-        checked.
+        It is called once all ``nodes`` have completed a step after the incident. The record is
+        logged at once if all checks have already arrived, or if this restart can't be checked. An
+        older record that still waits is logged first, with the checks that it has.
         """
         self.flush(_INTERRUPTED)
         why = "" if record.restore.checks_values else record.restore.unchecked
@@ -76,10 +75,10 @@ class CheckedIncidents:
             self._store.write_later(self._file, self._waiting)
 
     def expect_resume(self, formation: Formation) -> None:
-        """Creates the record of a resume, and makes it wait for the nodes' restart checks.
+        """Creates the record of a resume, and holds it back until the nodes' restart checks arrive.
 
-        An older record that still waits is first passed on by :meth:`flush`. No record is created
-        if ``formation`` restores no state, or if its restore plan asks for no check.
+        ``formation`` has the new generation's nodes and restore plan. No record is created if the
+        plan restores no state or asks for no check. In any case, an older record stops waiting.
         """
         self.flush("the job was resized first")
         if (plan := formation.restore).checks_values and plan.version is not None:
@@ -91,7 +90,7 @@ class CheckedIncidents:
     def hear(self, report: NodeReport) -> None:
         """Notes the restart check in a node's report, if the report has one.
 
-        The waiting record is published once all of its nodes have sent a final result.
+        If a record waits for checks and all its nodes have now sent a final result, it is logged.
         """
         if report.check is not None:
             self._checks.setdefault(report.check.epoch, {})[report.node] = report.check
@@ -99,11 +98,11 @@ class CheckedIncidents:
                 self.flush("")
 
     def flush(self, why: str) -> None:
-        """Stops waiting for checks: publishes the waiting record, if any, and deletes its file.
+        """Logs the record that waits for restart checks, if any, without waiting any longer.
 
-        The record gets the combined result of the checks that have arrived. A missing check counts
-        as "unchecked", with ``why`` as the reason. The record of a resume is dropped, not
-        published, if no node has sent a check.
+        The record gets the combined result of the checks so far. A missing check counts as
+        "unchecked", with ``why`` as the reason. A resume's record is dropped instead if no node has
+        sent a check. The record's copy on the disk is deleted.
         """
         if (waiting := self._waiting) is None:
             return
@@ -126,15 +125,14 @@ class CheckedIncidents:
         self._store.write_later(self._file, None)
 
     def _earlier_result(self, record: IncidentRecord, nodes: int) -> RestartCheck | None:
-        """Returns the restart check of the generation whose snapshot the incident restored.
+        """Returns the restart check of an earlier restart in this incident, if that check matters.
 
-        The result is None if no state was restored, or if that generation began before the
-        incident.
+        It matters if the restored snapshot was taken after that restart; otherwise the result is
+        None. Say generation 2 fails. Generation 3 restores, loses a value, takes a snapshot and
+        fails too. Generation 4 restores that snapshot exactly, so only the check of generation 3
+        shows the loss.
 
-        This matters if one incident has two restarts. Say generation 2 fails. Generation 3
-        restores, loses a value, takes a snapshot and fails too. Generation 4 restores that snapshot
-        exactly, so only the check of generation 3 shows the loss. ``nodes`` is the number of checks
-        to expect, and missing ones count as "unchecked".
+        ``nodes`` is the number of checks to expect. Missing ones count as "unchecked".
         """
         restored = record.restore.parent
         if restored is None or restored.epoch <= record.epoch:

@@ -173,10 +173,9 @@ class JobTerm:
     async def contact_predecessor(self, tick_s: float, hear: Callable[[HostProbe], None]) -> None:
         """Tests whether the former leader's host is alive, by connecting to its supervisor.
 
-        Each result goes to ``hear`` as a ``HostProbe``. It tries until a connection succeeds, for
-        at most ``detection.node_lease_s``, and does nothing if the address is unknown. A
-        ``HostProbe`` also gives the duration of etcd's lease, counted in ticks of ``tick_s``
-        seconds.
+        It retries until it connects, for at most ``detection.node_lease_s``, and passes each
+        attempt's result to ``hear``. It does nothing if the address is unknown. ``tick_s`` is the
+        length of the coordinator's tick; each result also states etcd's lease time in ticks.
         """
         config, node = self._job.config, self._predecessor
         lease_s, ticks = config.detection.node_lease_s, round(config.store.lease_s / tick_s)
@@ -192,7 +191,7 @@ class JobTerm:
         - It had connections to several other hosts, and has lost them all before the job's end.
         - For ``launch.rejoin_timeout_s``, the job has neither trained nor been able to use etcd.
 
-        Otherwise this host's supervisor, which still reaches this process, would wait for ever.
+        If a cut-off leader kept running, this host's supervisor would wait on it for ever.
         """
         launch = self._job.config.launch
         had_peers, useful_s = False, time.monotonic()

@@ -61,15 +61,14 @@ class JobState:
         return begin_with(hard, self._launch, self._directories.store, withdrawn)
 
     def save(self, hard: MembershipHard, prepare: Callable[[MembershipHard], None]) -> str:
-        """Stores the membership state ``hard``, and updates the files that repeat parts of it.
+        """Stores ``hard``, the state that ``Membership`` persists, and the files derived from it.
 
-        It blocks, so the coordinator calls it in a thread. The steps are, in this order:
+        It blocks, so the coordinator calls it in a thread. In this order, it:
 
-        1. Write ``hard.step_down`` if it has changed. It says how far snapshots were cut back for
-           lack of memory.
-        2. Call ``prepare(hard)``, through which the coordinator's features act before the write.
-        3. Copy the skipped batches and repeated steps from ``hard`` to the recovery state.
-        4. Store ``hard`` itself.
+        1. Stores how far snapshots were cut back for lack of memory, if that has changed.
+        2. Calls ``prepare(hard)``, so that the coordinator's features can act before step 4.
+        3. Stores the batches and steps that the job has skipped or repeated after bad numbers.
+        4. Stores ``hard`` itself.
 
         Returns the error text if the write of step 3 or 4 has failed, or else "".
         """
@@ -97,15 +96,15 @@ class JobState:
 def begin_with(
     hard: MembershipHard | None, launch: str, store: DurableStore, withdrawn: Collection[VersionId]
 ) -> MembershipHard:
-    """Returns the stored membership state ``hard``, corrected for a coordinator that is starting.
+    """Returns the state for ``Membership`` to start from: the stored one, ``hard``, corrected.
 
-    It uses an empty state if ``hard`` is None, and makes two corrections:
-
+    - If ``hard`` is None, an empty state takes its place.
     - The state's checkpoint is forgotten if it is in ``withdrawn``, the ones not to be restored.
     - The generation number is raised to the highest one in the checkpoint directory ``store``. The
       stored number can be lower after a full disk, or after ranks ran without a launcher.
 
-    An error in reading ``store`` is raised, unless ``hard`` is from the current launch, ``launch``.
+    If ``store`` can't be read, the error is raised. But if ``hard`` was saved by this launch, whose
+    id is ``launch``, the error is ignored so that the running job goes on.
     """
     hard = hard or MembershipHard()
     if hard.durable in withdrawn:

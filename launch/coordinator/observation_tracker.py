@@ -60,10 +60,11 @@ class ObservationTracker:
             self.store_changes()
 
     def count_troubles(self, counts: Mapping[str, int]) -> None:
-        """Replaces the observations' counts of warning signs, and queues a write if they differ.
+        """Stores ``counts`` in the observations, and queues a write if the file is then outdated.
 
-        ``counts`` says by name how often each sign was seen, such as a hardware finding on one
-        node. The feature that estimates the failure rate supplies the counts.
+        ``counts`` says how often each warning sign of a failure was seen, such as a hardware
+        problem on one node. It replaces the earlier counts, and is used to estimate the failure
+        rate.
         """
         self.current = replace(self.current, troubles=dict(counts))
         self.store_changes()

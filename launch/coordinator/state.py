@@ -74,8 +74,8 @@ class RecoveryState:
     ) -> RecoveryState:
         """Returns a copy of this state, changed by the arguments.
 
-        ``withdrawn`` is added to the set of snapshots that must not be restored. Every other
-        argument replaces the field of its name, unless it is None or a negative ``replayed_step``.
+        ``withdrawn`` is added to the set of snapshots that must not be restored. Each other
+        argument replaces the field of the same name; its default value leaves that field unchanged.
         """
         return RecoveryState(
             withdrawn=self.withdrawn.union(withdrawn),

@@ -197,12 +197,12 @@ class StateStore:
         os.close(directory_fd)
 
     def load_membership(self) -> MembershipHard | None:
-        """Returns the membership state that an earlier coordinator has stored.
+        """Returns the membership state that an earlier coordinator has stored, or None if none has.
 
-        The result is None if nothing usable is stored. The generation number is also stored in a
-        file of its own. If the number there is higher, the result gets that number. If the job uses
-        etcd, the result may be etcd's copy instead (``JobTerm.take_over``), and etcd's recovery
-        state is merged into the one on the disk.
+        A damaged file counts as missing. If the generation number's own file has a higher number,
+        the result gets that number, even if the rest of the state is missing. With etcd, this
+        method also merges etcd's recovery state into the one on the disk, and may return etcd's
+        membership state instead (``JobTerm.take_over`` chooses).
         """
         hard = self.read(MEMBERSHIP)
         if self._stored_generation > (hard.epoch if hard else 0):

@@ -546,9 +546,9 @@ class JobSupervisor:
     # ------------------------------------------------------------------ the cloud's notices
 
     def _tell(self, text: str, data: SpotData) -> None:
-        """Sends ``text``, news from the cloud's preemption service, for the coordinator to report.
+        """Sends the coordinator ``text``, a message about the cloud's preemptions, to report.
 
-        If ``data`` describes an early warning of a preemption, it also requests a checkpoint. The
+        If ``data`` says that a preemption may come soon, it also requests a checkpoint. Both
         messages are queued until this host has agents and a connection to the coordinator.
         """
         self._unsent.append(spot_notice(text, data))
@@ -678,12 +678,12 @@ class JobSupervisor:
             pause_s = min(pause_s * 2, 0.5)
 
     def _recorded_end(self) -> RecordedEnd | None:
-        """Returns the exit code and other facts that a host wrote to a file when the job ended.
+        """Returns the job's end, with its exit code, if another host has recorded it in a file.
 
         A host that can't reach the coordinator learns from this that the job is over. The result is
-        None in two cases:
+        None in these cases:
 
-        - No such file is found in time. It is only read if the scheduler has given the job an id.
+        - The job has no id from a scheduler such as Slurm, or no file could be read in time.
         - The file says that the user stopped the job. This method then starts that stop on this
           host, so that the host still saves before it exits.
         """
@@ -777,11 +777,11 @@ class JobSupervisor:
         return briefly(partial(other_coordinator, self._directory.path, node, age_s_max), "")
 
     async def _members_exit_code(self, outage: _Outage) -> int:
-        """Waits for the other hosts to save and exit, and returns the first one's exit code.
+        """Waits until another host has exited, and returns its exit code for this spare to use.
 
-        A spare calls this when the coordinator is gone, and exits with the result. The code comes
-        from the hosts' status files. The result is ``EXIT_SAVED`` (75) if they don't give it, if
-        this host is told to stop, or if a coordinator still runs elsewhere. A spare has lost
+        A spare calls this when the coordinator is gone, and the code comes from the hosts' status
+        files. The result is ``EXIT_SAVED`` if those files give no code, if this host is told to
+        stop, or if a coordinator still runs elsewhere. That code fits because a spare has lost
         nothing, and may be launched again.
         """
         # This host reports its own end first, so that spares don't wait for each other.
@@ -812,10 +812,10 @@ class JobSupervisor:
     async def _join(self, answer: JoinAnswer, bucket: JobBucket | None, channel: Channel) -> None:
         """Handles the answer to this host's join request, and starts the agent if none runs yet.
 
-        The launch fails with a usage error if the coordinator has refused the host, or if the check
-        that this host sees the job's checkpoint directory fails. ``bucket`` describes the job's
-        object store, if it has one. In that case the coordinator is told whether this host sees the
-        directory.
+        The launch fails with a usage error if the coordinator has refused this host, or if this
+        host can save neither to the job's checkpoint directory nor to its object store. ``bucket``
+        describes that store, or is None. With a store, the coordinator is also told whether this
+        host uses the shared directory.
         """
         why = answer.refused
         # The directory is checked only if this host has not joined this launch before.

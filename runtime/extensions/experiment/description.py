@@ -166,11 +166,11 @@ class Description:
         """Adds a text for ``value`` under ``name``, and for its parts under ``name.key``.
 
         The parts are its items or attributes. For a function of the script, a digest of its code is
-        added too. Nothing is added for an ``nn.Parameter``, a Python module, or an object that was
-        skipped or already described.
+        added too. Nothing is added for an ``nn.Parameter`` or a Python module.
 
-        ``depth`` is the number of containers or objects around ``value``. Beyond a limit, only
-        scalars, strings and paths are added.
+        Unless it is a scalar, string or path, ``value`` is also left out in three cases: it was
+        passed to :meth:`skip`, it is an object that is already described, or ``depth``, its nesting
+        level, is over a limit.
         """
         if isinstance(value, str | os.PathLike) and Rules.PATH_SETTING.search(name):
             value = _absolute(os.fsdecode(value))
@@ -229,7 +229,7 @@ class Description:
         }
 
     def skip(self, value: object) -> None:
-        """Makes later calls of :meth:`add` ignore this object, wherever they find it."""
+        """Makes :meth:`add` ignore ``value`` from now on, unless it is a scalar, string or path."""
         self._seen.add(id(value))
         self._alive.append(value)
 
@@ -237,8 +237,7 @@ class Description:
         """Adds the digest of a function or loop under ``name``, and describes the values it reads.
 
         It leaves out harmless variables, and functions whose names suggest that they don't affect
-        the weights, such as ``plot``. ``self.reads`` records the name of each value that was
-        described.
+        the weights, such as ``plot``. The names of the described values go to ``self.reads``.
 
         Args:
             code: the digest of the function or loop, and the list of variables that it reads.
@@ -382,10 +381,10 @@ class Description:
             self._arrays.append((name, value))
 
     def _hashed(self, array: Any) -> str:
-        """Returns the digest of a whole array or tensor, and charges its size to the budget.
+        """Returns the digest of a whole array or tensor, or "" if it is not hashed.
 
-        The result is "" if the array is not plain data in CPU memory, if it exceeds the remaining
-        budget, or if the description is that of version 0.5.0 (``released``).
+        It is not hashed if it is not plain data in CPU memory, if the description's total of hashed
+        bytes would exceed its limit, or if the description imitates ftrain 0.5.0.
         """
         if self._released or not _is_in_memory(array) or array.nbytes > self._left.nbytes:
             return ""
@@ -588,16 +587,15 @@ def _item(values: Mapping[Any, Any], key: Any) -> Any:
 
 
 def _resolved(value: Any, steps: Iterable[str], skipped: Collection[int]) -> tuple[int, Any]:
-    """Looks up a chain such as ``cfg.optim.lr``, where ``value`` is ``cfg``.
+    """Looks up a chain such as ``cfg.optim.lr``, and returns (steps taken, value reached).
 
-    ``steps`` are the attribute names or keys, here "optim" and "lr". The lookup stops before a step
-    that is not a stored attribute, such as a property, so that no code of the script runs.
-
-    Returns the number of steps taken, and the value reached. That value is:
+    Here ``value`` is ``cfg``, and ``steps`` are "optim" and "lr". The lookup stops before a
+    property or any other attribute that is not stored, so that no code of the script runs. The
+    value is:
 
     - None for a missing key or environment variable;
-    - ``_ABSENT`` if it must not be described: a library's global, ``os.environ`` as a whole, an
-      attribute that ``ftrain.keep()`` saves, or one of an object whose id is in ``skipped``.
+    - ``_ABSENT`` if it must not be described: a library's global, all of ``os.environ``, an
+      attribute that ``ftrain.keep()`` saves, or an attribute of an object in ``skipped`` (ids).
     """
     used = 0
     for step in steps:

@@ -158,7 +158,8 @@ def digest_of(value: Any) -> int:
 def stored_entries(entries: bytes, unstorable: bytes = b"") -> dict[int, Stored]:
     """Unpacks a snapshot's inventory, and returns its entries by the digests of their labels.
 
-    The arguments are the bytes of :meth:`Pending.entries` and :attr:`Pending.unstorable`.
+    ``entries`` has the packed rows. ``unstorable`` has the digests of the labels whose values
+    ``ftrain.keep()`` can't save. Both come from :class:`Pending`.
     """
     labels = {label for (label,) in _LABEL.iter_unpack(unstorable)}
     rows = _ENTRY.iter_unpack(entries)
@@ -281,11 +282,11 @@ class _Entries:
         return fits and then.context == self._context(then.homes, run.watch)
 
     def _context(self, homes: set[Any], watch: Watch) -> list[object]:
-        """Returns the facts, besides the values, that must not change while a run is cached.
+        """Returns the facts that a run's cached rows depend on, apart from the values themselves.
 
-        ``homes`` are the homes of the run's values, and ``watch`` knows the objects inside the
-        values. The facts are the owners' labels, and which of those objects belong to the data
-        loader, are set by a restore, or are skipped in hashing.
+        The rows are reused only while this result stays equal. It has the labels of the owners
+        among ``homes``. It also says which of the objects that ``watch`` covers belong to the data
+        loader, are set by a restore, or are not hashed.
         """
         look = self._look
         labels = [look.owners[home].label for home in homes if type(home) is not str]
@@ -319,12 +320,9 @@ class _Entries:
     def _add(self, entries: Iterable[Entry]) -> int:
         """Hashes the entries of one value, and returns the units of work that this took.
 
-        Each entry is appended to ``self.entries`` and its reading to ``self.readings``, except
-        that:
-
-        - If the allowance does not suffice for an entry, its label goes to ``left_out`` instead.
-        - If there are too many entries, or this value has taken too much work, the next entry's
-          label goes to ``left_out``, and the value's remaining entries are dropped.
+        It appends each entry to ``self.entries``, and its reading to ``self.readings``. An entry
+        that exceeds the allowance is only noted in ``self.left_out``. So is the first entry beyond
+        a limit on the number of entries or on one value's work, and the method stops there.
         """
         units, units_max = 0, self._allowance.work_for_one_value()
         for count, entry in enumerate(entries):
@@ -378,9 +376,9 @@ class Inventory:
     def take(self, run: RunState) -> Taken:
         """Returns an inventory with the live values, to be compared with a snapshot's inventory.
 
-        It hashes all values now, and uses no cached digests. Of the variables on the stack, it
-        includes only those that existed at the first inventory. The loop must assign any newer
-        variable before it reads it, or a restart would fail.
+        It hashes all values now, and uses no cached digests. Variables that the script has created
+        since this process's first inventory are left out. They hold no state, because a restarted
+        loop has to assign them before it reads them.
         """
         return self._take(run, anew=self._variables is not None)[0]
 
@@ -449,10 +447,10 @@ class Inventory:
                     yield Entry(f"{BUFFER}{path}.{name}", Role.BUFFER, value, key)
 
     def _note_unstorable(self, found: _Entries) -> None:
-        """Notes which labels' values have changed into something ``ftrain.keep()`` can't save.
+        """Notes the labels of values that have changed into something ``ftrain.keep()`` can't save.
 
-        Each snapshot carries these labels. A restarted process sees only a value's initial form, so
-        it could not tell by itself that ``ftrain.keep()`` would fail for that value.
+        Each snapshot carries these labels, because a restarted process sees only a value's initial
+        form, and could not tell that ``ftrain.keep()`` would fail for it later.
         """
         for entry, now in zip(found.entries, found.readings, strict=True):
             first = self._first.get(entry.label)
@@ -493,12 +491,12 @@ class Inventory:
         self._constants = [(Entry(k, Role.PROGRAM, None), walker.of(v)) for k, v in program.items()]
 
     def _find_generators(self, look: Look, run: RunState, known: set[int]) -> None:
-        """Adds an entry to ``_generators`` for each random number generator that has no entry yet.
+        """Searches for random number generators, and makes an entry in ``_generators`` for each.
 
-        It runs once, at the first inventory. It skips the data loader's generators, and the ids in
-        ``known``, which were hashed as a part of another entry. A generator's label is a digest of
-        its present state. So an unseeded generator has a different label in each process, and is
-        never compared.
+        It runs once, at the first inventory. It skips the data loader's generators, and those whose
+        ids are in ``known`` because another entry covers them. The label is a digest of the
+        generator's state now. So an unseeded generator has a different label in each process, and
+        is never compared.
         """
         roots = [(name, value) for (_, name), value in look.values.items()]
         roots += (*run.training.objects.items(), *run.training.optimizers.items())

@@ -84,10 +84,10 @@ class LibraryObjects:
         self._places = [one[:3] for one in sorted(found, key=lambda one: not one[3])]
 
     def add_to(self, look: Look) -> bool:
-        """Adds library objects to ``look.held_objects``, and their attributes to ``look.held``.
+        """Adds the layers' library objects and the current values of their attributes to ``look``.
 
-        Objects that a restore sets or that ``ftrain.keep()`` saves are skipped. Returns True if all
-        values fitted, and False if there were too many, so that some may be missing.
+        They go to ``look.held_objects`` and ``look.held``. Objects that ftrain saves and restores
+        are skipped. Returns False if a size limit was exceeded, so that values may be missing.
         """
         seen: set[int] = set()
         self._left = Budget(items=_PARTS_PER_VALUE * self._limit)
@@ -179,10 +179,9 @@ def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
 def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:
     """Returns the Python modules that define the classes of changed library objects.
 
-    ``changed`` has the look's keys of the values that have changed, and the result maps module
-    names to their globals. An object counts only if the script defines the class of the layer that
-    holds it. The caller analyses the source of these modules, to learn whether the layer uses the
-    changed values only for logging.
+    ``changed`` has the look's keys of the changed values. The result maps module names to their
+    globals. It covers only objects that are held by a layer of the script's own class. The caller
+    analyses these modules' source, to learn whether the values are used only for logging.
     """
     found: dict[str, Mapping[str, Any]] = {}
     for held in (look.held_objects[key[0]] for key in changed if key in look.held):

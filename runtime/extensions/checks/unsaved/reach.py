@@ -386,13 +386,13 @@ class Reach:
                 self._add_part(owner, f".{name}", part, depth)
 
     def _code(self, owner: Owner, depth: int) -> None:
-        """Visits ``owner.value``, a function, method, class or the like, and queues its parts.
+        """Visits ``owner.value``, a function, method, partial or class, and queues its parts.
 
-        Data such as a function's closure variables and a class's attributes is also added to the
-        look's values. A function's data is not added if the enclosing function is still on the
-        stack, because the look has that function's variables already. Classes of libraries, and
-        values that ``ftrain.keep()`` saves, are skipped. ``depth`` is the parts' distance from the
-        search's start.
+        ``depth`` is the parts' distance from the search's start. Parts that are data are also added
+        to the look: a class's attributes, and a function's defaults and closure variables. A
+        function adds none while its enclosing function is on the stack, since the look has that
+        function's variables already. Libraries' classes, and values that ``ftrain.keep()`` saves,
+        are skipped.
         """
         value, look = owner.value, self._look
         is_class, is_function = issubclass(type(value), type), type(value) is FunctionType

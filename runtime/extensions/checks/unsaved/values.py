@@ -57,9 +57,9 @@ _INSIDE_ITEMS_MAX = 32
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
     """Returns a look with the calling script's variables and the attributes of its objects.
 
-    Attributes are taken from the registered objects, and from variables that hold a namespace or an
-    instance of a script's class without ``state_dict``. Values that ``ftrain.keep()`` saves are
-    left out.
+    It takes the attributes of the registered objects. It also takes those of namespaces and of
+    instances of the script's own classes, if a variable holds them and they have no ``state_dict``.
+    Values that ``ftrain.keep()`` saves are left out.
 
     Args:
         run: holds the registered objects.
@@ -168,7 +168,7 @@ def is_driver(value: object) -> bool:
 
 
 def _each(objects: Iterable[Any]) -> Iterator[Any]:
-    """Yields each of ``objects``; a container is followed by its first ``_ITEMS_MAX`` items."""
+    """Yields each of ``objects``, and after a container also its first ``_ITEMS_MAX`` items."""
     for one in objects:
         yield one
         yield from items(one, _ITEMS_MAX)[1]
