@@ -62,8 +62,8 @@ class LoaderResharder(Resharder):
     def fresh(self, epoch: int) -> Stretch:
         """Returns a ``Stretch`` for all of ``epoch``, with the order that the sampler would yield.
 
-        If replica groups have agreed on an ``order_seed``, a known shuffle is seeded with
-        ``order_seed + epoch`` instead.
+        If replica groups have agreed on a common shuffle seed (``self.order_seed``), and the
+        sampler shuffles in a known order, the shuffle uses that seed plus ``epoch`` instead.
         """
         fresh = self.sampler.fresh()
         if self.order_seed is None or fresh.order is None or fresh.order.shuffle is None:
@@ -91,15 +91,12 @@ class LoaderResharder(Resharder):
     ) -> None:
         """Divides the rest of ``epoch``, from batch ``index`` on, among all replica groups.
 
-        ``seat`` is ``(shards, shard, batches)``:
+        ``seat`` says which share this rank gets.  It has one of two forms:
 
-        - ``shards``: the number of data-parallel shards in all groups together.
-        - ``shard``: the number of the shard that this rank reads.
-        - ``batches``: how many batches the shards take together in one round of draws.  If it
-          exceeds ``shards``, each shard draws several times in a round.
-
-        ``by_sample`` is for groups with different batch sizes.  ``seat`` then counts samples: it is
-        ``(samples in a round, offset of this rank's first sample, samples in a round)``.
+        - Normally ``(shards, shard, batches)``.  With ``(4, 1, 8)``, all groups together have 4
+          data-parallel shards, and this rank reads shard 1.  It draws 2 of every 8 batches.
+        - With ``by_sample``, for groups whose batch sizes differ, ``(total, offset, total)``.  With
+          ``(48, 16, 48)``, this rank's batch starts at sample 16 of every 48.
         """
         consumed = self.consumed(index)
         self.seat = seat
@@ -140,10 +137,10 @@ class LoaderResharder(Resharder):
         return source.indices if isinstance(source, SubsetRandomSampler) else self._data.dataset
 
     def has_local_order(self, layout: Stretch) -> bool:
-        """Returns whether this rank reads its whole dataset by itself, in a known order.
+        """Returns whether this rank's sampler covers its whole dataset, in a known order.
 
-        It is False if the sampler divides the samples among ranks.  With a SubsetRandomSampler, the
-        order is unknown.  ``layout`` describes the whole epoch, as :meth:`fresh` returns it.
+        It is False if the sampler yields only a share, as a DistributedSampler for several ranks
+        does.  ``layout`` describes the whole epoch, as :meth:`fresh` returns it.
         """
         if layout.order is None or layout.world != 1:
             return False

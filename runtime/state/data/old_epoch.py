@@ -48,9 +48,10 @@ class OldEpoch:
         return cls(has_old_own_state(state, data), state.get("random"))
 
     def own_progress(self, data: Any) -> dict[str, Any]:
-        """Returns the entries to save for an old epoch that is resumed from ``data.state_dict()``.
+        """Returns what to save for an old epoch that is resumed from ``data.state_dict()``.
 
-        ``own`` is that state, and ``random`` is the global generators' state at the epoch's start.
+        The key ``own`` has that ``state_dict``.  The key ``random`` has the state of the global
+        random generators at the epoch's start.
         """
         return {"own": data.state_dict(), "random": self.random}
 
@@ -94,13 +95,14 @@ def draw_unused_order(
 ) -> bool:
     """Draws and discards one shuffle of the sampler, as 0.1.0 did when a loader started workers.
 
-    The sampler's generator then stands where it did under 0.1.0.  ``saved`` is the saved position,
-    and ``order`` is the sample order recorded in it, or None if that is unknown.  Nothing is drawn
-    if the loader started no workers in ``epoch``.  With a recorded order, nothing is drawn either
-    if the epoch was resharded, or if the order is not from the seed of the sampler's generator.
+    That brings the sampler's random generator to the state that it had under 0.1.0.  ``order`` is
+    the sample order recorded in the saved position ``saved``, or None if it is unknown.
 
-    Returns True if the discarded shuffle is ``order`` itself.  Training then used the next shuffle,
-    which the caller must put in place of ``order``.
+    - If the loader started no workers in ``epoch``, it draws nothing and returns False.
+    - If ``order`` is None, it draws and returns False.
+    - If ``order`` is the generator's first shuffle, and the epoch was not divided among the ranks
+      anew, it draws and returns True.  The caller must then replace ``order`` by the next shuffle.
+    - Otherwise it draws nothing and returns False.
     """
     started_workers = loader.num_workers and not (loader.persistent_workers and epoch)
     if not started_workers:

@@ -132,7 +132,7 @@ class DataParts:
     def set_epoch(self, epoch: int, *, libraries: bool = True) -> None:
         """Calls ``set_epoch(epoch)`` on the parts that have that method, innermost first.
 
-        So if a wrapper passes another number on to its inner part, that number wins.  The dataset
+        A wrapper is called later, so it can override the epoch of the part inside it.  The dataset
         of a streaming library's own loader is skipped, because that loader sets its epoch.  With
         ``libraries=False``, all parts from streaming libraries are skipped.
         """
@@ -173,9 +173,9 @@ class DataParts:
     def states(self, *, loaders: bool = True) -> Encoded:
         """Returns the encoded ``state_dict`` of the parts, by attribute path.
 
-        A streaming library's part gives its cursor, if it has one.  With ``loaders=False``, those
-        parts and DataLoaders are left out.  That avoids a side effect: a loader's ``state_dict()``
-        starts an iterator if there is none.  Raises StateError if a state can't be encoded.
+        A streaming library's part gives its cursor, if it has one.  ``loaders=False`` leaves out
+        DataLoaders and streaming libraries, because a loader's ``state_dict()`` may start an
+        iterator.  Raises StateError if a state can't be encoded.
         """
         found = {}
         for name, part in self.stateful.items():
@@ -250,11 +250,11 @@ class DataParts:
     # ---- samplers and streams without state_dict
 
     def attributes(self) -> Encoded:
-        """Returns the encoded counters and index lists that have changed in samplers and streams.
+        """Returns the encoded counters and index lists of samplers and iterable datasets, by path.
 
         They are saved because they decide the order in a part that has no ``state_dict``.  An
-        example is a list that a sampler shuffles in place.  An attribute has changed if it differs
-        from its value when this ``DataParts`` was created.  The keys are attribute paths.
+        example is a list that a sampler shuffles in place.  Only those that have changed since this
+        ``DataParts`` was created are returned.
         """
         return {
             name: encoded
@@ -369,11 +369,11 @@ def has_state(part: Any) -> bool:
 
 
 def _starts_afresh(loader: Any) -> bool:
-    """Returns whether ``loader`` is a torchdata StatefulDataLoader with no state to carry over.
+    """Returns whether ``loader`` is a StatefulDataLoader whose next iterator starts from scratch.
 
-    Its next iterator then starts from scratch, so an empty state can be saved for it.  There is
-    state to carry over if a loaded one has not been used yet, or if running persistent workers hold
-    a dataset with a ``state_dict``.
+    An empty state can then be saved for it.  It is False for a loader that is not torchdata's, if a
+    loaded state awaits the next iterator, or if running persistent workers hold a dataset that has
+    a ``state_dict`` and is not from a streaming library.
     """
     if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
         return False

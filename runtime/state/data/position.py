@@ -196,17 +196,17 @@ class DataPosition:
         return batch
 
     def next_or_skip(self) -> Any:
-        """Returns the epoch's next batch, or None if this replica group sits out the current step.
+        """Returns the epoch's next batch, or None if this replica group skips the current step.
 
-        Such a group (``idle``) does not advance, and keeps its batch for a later step.  But if all
-        groups must stay at the same position (:attr:`follows_steps`), it draws like the others.
+        The caller sets ``self.idle`` for a skipped step, and the position then stays where it is.
+        But if all groups must stay at the same position, a batch is drawn and returned even then.
         """
         return None if self.idle and not self.follows_steps else self.next_in_epoch()
 
     def enter_epoch(self) -> None:
         """Calls ``set_epoch`` on the data's parts now, instead of at the epoch's first draw.
 
-        So ftrain won't override a ``set_epoch`` call that the script makes before that draw.  If a
+        The script may then call ``set_epoch`` itself before that draw, and its value stays.  If a
         position between two epochs was just loaded, the previous epoch's end is replayed first.
         """
         self._prepare()
@@ -274,7 +274,7 @@ class DataPosition:
 
     @property
     def offset(self) -> int:
-        """The epoch's consumed samples, counted in batches of the current layout.
+        """How many batches each rank would have consumed, had the epoch always had this layout.
 
         It differs from ``index`` after a resharding: 10 batches on 4 ranks are 20 on 2 ranks.
         Samples that the resharded epoch will read again at its end are not counted.
@@ -287,10 +287,10 @@ class DataPosition:
 
     @property
     def index_at_this_size(self) -> int:
-        """The count of this epoch's consumed batches that ``Session.batch_index`` is based on.
+        """The number of batches consumed in this epoch, for ``Session.batch_index``.
 
-        Normally it is ``index``.  If the epoch was resharded midway, it is the consumed samples
-        counted in batches of the current layout (:attr:`offset`), but at least 1.
+        Normally it is ``index``.  If the epoch was resharded midway, it is converted to the current
+        layout, and is at least 1: 10 batches on 4 ranks become 20 on 2 ranks.
         """
         return max(self.offset, 1) if self.resharder.stretch.since > 0 else self.index
 
@@ -324,8 +324,8 @@ class DataPosition:
     def global_batch(self, groups: int) -> int:
         """Returns how many distinct samples are drawn when each rank draws one batch.
 
-        That is the batch size times ``groups``, the data-parallel size (not the number of replica
-        groups).  ``groups`` is capped at the world size, and is lower with tensor parallelism.
+        That is the batch size times ``min(groups, world_size)``.  ``groups`` is the data-parallel
+        size, not the number of replica groups.
         """
         return self.group_batch() // self._world_size * min(groups, self._world_size)
 
@@ -485,9 +485,9 @@ class DataPosition:
     def rehearsing(self, state: Mapping[str, Any]) -> Iterator[Stretch]:
         """Sets the parts to the epoch of the saved position ``state``, for a ``with`` block only.
 
-        Yields a ``Stretch`` with the current layout and, if known, that epoch's sample order.
-        After a resize, callers use it to examine the data without changing it: the epoch number and
-        the parts' states and generators are put back when the block ends.
+        After a resize, callers use it to examine that epoch's data.  It yields a ``Stretch``: the
+        current layout and, if known, the epoch's sample order.  When the block ends, the epoch
+        number and the parts' states and generators are put back.
         """
         epoch = self.epoch
         before = self._parts.save(loaders=False)
@@ -703,10 +703,10 @@ class DataPosition:
     def _starting_workers(self) -> Iterator[None]:
         """Passes the epoch and any saved seed to the DataLoader workers that start in the block.
 
-        Before the block, it seeds the streaming libraries.  It also starts persistent workers
-        early, without changing any generator, in two cases:
+        On entry it also seeds the streaming libraries, and starts persistent workers in two cases.
+        That start leaves all generators unchanged.
 
-        - The epoch that is being replayed began with its workers already running.
+        - The epoch is being replayed, and its workers were already running when it first began.
         - The script has started workers itself.  Those are ended and replaced.
         """
         saved = self._to_replay or {}
@@ -763,11 +763,11 @@ class DataPosition:
         return saved_digests(self._loaded, self._parts.generators())
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """Reseeds some generators of the loaded position after a resize, and keeps the others.
+        """Gives new seeds to some generators of the loaded position, after a resize.
 
-        ``seeds`` has the new seeds, under the keys of :meth:`restored_digests`.  The other
-        generators get their saved states, even if another rank saved those.  Call it after
-        :meth:`load` and before the next draw; at other times it does nothing.
+        ``seeds`` maps keys of :meth:`restored_digests` to new seeds.  Generators not in it get
+        their saved states, even if another rank saved them.  The caller must call this between
+        :meth:`load` and the next draw; at other times it does nothing.
         """
         if self._to_replay is None or self.data is None:
             return
@@ -791,14 +791,14 @@ class DataPosition:
         return seeds.get(f"{ORDER}:{names[-1]}")
 
     def epoch_samples(self) -> bytes:
-        """Returns an encoded subset of the sample indices that this rank draws in the loaded epoch.
+        """Returns some of the sample indices that this rank draws in the loaded epoch, as bytes.
 
-        ``epoch_samples.py`` uses it to check that the ranks together cover the dataset.  Call it
-        between :meth:`load` and the next draw.  The result is b"" in these cases:
+        ``epoch_samples.py`` compares them between ranks, to check that the ranks cover the dataset.
+        It returns b"" if that check is needless or impossible:
 
-        - There is only one rank, or the loaded position has no record of the epoch's iteration.
-        - The data is not a loader whose sampler has an unknown order and can be iterated again.
-        - The dataset has no length, or more than ``SAMPLES_MAX`` samples.
+        - There is only one rank, or ftrain knows the sampler's order.
+        - No loaded epoch is waiting for its replay, or the data can't be iterated a second time.
+        - The data is not a map-style loader over 1 to ``SAMPLES_MAX`` samples.
         - The sampler yields something other than integer indices, or more than the dataset has.
         """
         parts = self._parts
@@ -843,19 +843,19 @@ class DataPosition:
         return self.dealt or self.data is None or type(self.data) is range
 
     def keeps_own(self, part: object) -> bool:
-        """Returns whether ``part`` is left out when a replica group copies another group's state.
+        """Returns whether a replica group keeps its own ``part`` when it copies another's state.
 
-        It is True for the data's loaders, samplers and datasets, since each group reads its own
-        data.  It is False for other objects, and if each epoch is divided among the groups.
+        It is True if ``part`` is a loader, sampler or dataset of the data, and each group reads its
+        own data.  If the groups divide each epoch among themselves, it is always False.
         """
         return not self.dealt and self.is_part(part)
 
     def load_from_peer(self, state: dict[str, Any]) -> None:
         """Goes to the epoch and index in ``state``, the saved position of another replica group.
 
-        If each epoch is divided among the groups, all of ``state`` is loaded.  Otherwise this group
-        keeps its own seed, generators and loader state, and skips to that index in its own data.
-        It then warns if both groups' generators have the same seeds.
+        - If the groups divide each epoch among themselves, all of ``state`` is loaded.
+        - Otherwise this group keeps its own seed, generators and loader state, and skips to that
+          index in its own data.  Rank 0 warns if both groups' generators have the same seeds.
         """
         if self.dealt or self.data is None:
             self.load(state)
@@ -896,8 +896,8 @@ class DataPosition:
         """Does nothing: with this class, each replica group keeps reading its own data.
 
         ``LoaderPosition`` divides the rest of the epoch among ``groups`` replica groups, of which
-        this is number ``group``.  Together they take ``quota`` batches in each round of draws.  If
-        ``quota`` exceeds ``groups``, each group draws several times in a round.
+        this is number ``group``.  Batches are handed out ``quota`` at a time: with 2 groups and a
+        ``quota`` of 6, each group draws 3 of every 6.
         """
 
     def deal_samples(self, batches: Sequence[int], group: int) -> None:
@@ -912,8 +912,8 @@ class DataPosition:
         """Does nothing: with this class, each replica group keeps reading its own data.
 
         ``LoaderPosition`` divides the epoch among groups that don't all draw in every step.
-        ``upcoming()`` yields a ``Turn`` for the current draw and then for each expected one.  A
-        turn says which samples this group gets, if any.  Call :meth:`deal_samples` first.
+        ``upcoming()`` yields one ``Turn`` for this draw and for each expected later one, which says
+        what samples this group gets, if any.  The caller must call :meth:`deal_samples` first.
         """
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:

@@ -120,10 +120,10 @@ class Resharder:
         }
 
     def reset(self) -> None:
-        """Moves the stretch back to the start of an epoch, and forgets the leftovers of a resize.
+        """Moves the stretch back to the start of an epoch, and returns to the script's own data.
 
-        The leftovers are the unread samples that were being read in place of the script's data.  If
-        they were a stream, persistent workers are ended, because they hold a copy of it.
+        After a resize, the rest of an epoch may be read from a substitute that has only the unread
+        samples.  This drops it.  If it was a stream, persistent workers with a copy are ended too.
         """
         stretch = self.stretch
         self.stretch = Stretch(
@@ -143,9 +143,9 @@ class Resharder:
         ``skip`` is the number of batches of ``epoch`` that lie before the stretch.
 
         - Normally the iterator skips those batches.
-        - If ``stretch.wraps`` is set, it yields them at the end instead.
-        - After a resize of a stream that the script splits by rank, it yields the stream's unread
-          samples, and ``skip`` is not used.
+        - If the stretch wraps around (``stretch.wraps``), the iterator yields those batches last.
+        - If the script splits a stream by rank and the job was resized, the iterator yields the
+          stream's unread samples, and ``skip`` is not used.
         """
         data = self._data
         rest = self.rest
@@ -262,10 +262,9 @@ class Resharder:
         return self._data if type(self._data) in (list, tuple) else None
 
     def has_local_order(self, layout: Stretch) -> bool:
-        """Returns whether this rank reads all of its data by itself, in a known order.
+        """Returns True if the data is a list or tuple: this rank reads all of it in a known order.
 
-        Here that is True only for a list or tuple.  Subclasses also examine ``layout``, the stretch
-        of the whole epoch.
+        ``layout`` describes the whole epoch.  Only subclasses use it, to answer for a DataLoader.
         """
         return self.shard_source is not None
 
@@ -283,18 +282,18 @@ class Resharder:
 
     @property
     def omitted_by_cursors(self) -> str:
-        """A warning text if resuming a streaming library from its saved state leaves out samples.
+        """The text of a warning that a streaming library's ``state_dict`` resumes inexactly.
 
-        It is "" if the data uses no such library.
+        It is "" if the data uses no streaming library, or only ones that resume at the next sample.
         """
         return self._parts.reason("inexact")
 
     def reader(self, before: Stretch) -> Reader:
         """Returns a ``Reader``, which says how to read this rank's samples and collate them.
 
-        After a resize, ``stream_turns.py`` uses it to rebuild the old ranks' last batches.  So it
-        has the batch size of ``before``, the stretch before the resize.  For data other than a
-        DataLoader, each item counts as a whole batch.
+        After a resize, ``stream_turns.py`` uses it to rebuild the old ranks' last batches.  So the
+        reader uses the batch size of ``before``, the stretch before the resize.  For data other
+        than a DataLoader, each item counts as a whole batch.
         """
         data = self._data
         if not isinstance(data, DataLoader):
@@ -345,5 +344,5 @@ def length_of(data: Any) -> int:
 
 
 def batch_size_of(data: Any) -> int:
-    """Returns the batch size of a DataLoader, and 1 for other data, which is counted in batches."""
+    """Returns a DataLoader's ``batch_size``, or 1 if that is None or ``data`` is no DataLoader."""
     return (data.batch_size or 1) if isinstance(data, DataLoader) else 1

@@ -46,9 +46,9 @@ class PreviousEpoch:
 def drop_other_ranks_values(saved: dict[str, Any], seeding: int) -> None:
     """Edits ``saved``, another rank's position, so that this rank won't draw that rank's batches.
 
-    It always removes the saved attributes of samplers and streams.  It also removes the generator
-    states and worker seeds, unless both ranks were seeded alike.  ``seeding`` is the digest of this
-    rank's seeds, which is compared with the saved one.
+    It removes the saved counters and index lists of samplers and iterable datasets.  If the two
+    ranks were seeded differently, it also removes the generator states and worker seeds.
+    ``seeding`` is a hash of this rank's seeds, which it compares with ``saved["seeding"]``.
     """
     seeded_alike = saved["seeding"] == seeding
     emptied: dict[str, Any] = {"attributes": {}}

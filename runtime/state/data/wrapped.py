@@ -126,10 +126,10 @@ class WrappedPosition(DataPosition):
 
     @property
     def rewindable_by_replay(self) -> bool:
-        """Whether a rollback can return to an earlier batch, by replaying in a new position object.
+        """Whether a rollback can return to an earlier batch by replaying, without a restart.
 
-        This is True only if a single map-style loader is behind the data, its sampler alone decides
-        which batch comes next, and the loader has no ``state_dict``.
+        It is True if a single map-style loader is behind the data, its sampler alone decides which
+        batch comes next, and the loader has no ``state_dict``.
         """
         return self._loader is not None
 
@@ -138,11 +138,11 @@ class WrappedPosition(DataPosition):
         return self._batch_size * self._world_size
 
     def regroup(self, seeds: Mapping[str, int]) -> None:
-        """Reseed some of the data's restored random generators after a resize.
+        """Give new seeds to some random generators of the loaded position, after a resize.
 
-        ``seeds`` maps a generator's key to its new seed; the others keep their restored states.  If
-        each rank shuffles for itself and the sampler's generator is reseeded, the saved shuffle
-        order is dropped.  Call this after :meth:`load` and before the replay.
+        ``seeds`` maps keys of :meth:`restored_digests` to new seeds.  If the sampler gets one and
+        the ranks don't take turns, its saved shuffle is dropped, so that no two ranks repeat the
+        same order.  The caller must call this between :meth:`load` and the replay.
         """
         super().regroup(seeds)
         if self._order is None or self.resharder.drawing["in_turn"]:
@@ -248,14 +248,14 @@ class WrappedPosition(DataPosition):
         self._passed = []
 
     def _arrived(self, number: int, batch: Any) -> Any:
-        """Check a ``batch`` from the iterator for a loading error; return it, or None if unusable.
+        """Return a ``batch`` that the iterator has yielded, or None if it failed or is left out.
 
-        ``number`` is the batch's number within the current stretch.  The special cases are:
+        ``number`` counts the batches since the epoch began or was last resharded.
 
-        - A replayed batch that the saved run left out: returns None, even if it loads now.
-        - A new batch that failed: returns None, and stores the error for ``_draw`` to raise.
-        - A replayed batch that failed, but had loaded in the saved run: raises its error.  If the
-          dataset has changed since, it records the batch as left out and returns None instead.
+        - A new batch that failed to load gives None.  Its error is stored for ``_draw`` to raise.
+        - A replayed batch that the saved run left out gives None, even if it loads now.
+        - A replayed batch that fails only now raises its error.  But if the dataset has changed, it
+          gives None and is recorded as left out.
         """
         index = self.resharder.stretch.since + number
         # A batch that the saved run left out stays out, even if it can be loaded by now.
@@ -383,10 +383,11 @@ class WrappedResharder(Resharder):
     repeated.  If ftrain can't tell how the data is split by rank, the epoch may start again.
 
     Args:
-        split: the stream behind ``data``, if the script splits it by rank.
-        loader: the map-style loader behind ``data``, if its position is that of its sampler.
+        split: the stream behind ``data``, if the script gives each rank a different part of it.
+        loader: the map-style loader behind ``data``, if its sampler alone decides the next batch.
         order: the recorded order of that loader's RandomSampler, if it has one.
-        batch_size, collective: see :class:`WrappedPosition`.
+        batch_size: the batch size of one rank.
+        collective: whether drawing a batch involves all ranks.
     """
 
     # A trainer loads its position late, when the ranks no longer meet.
@@ -493,7 +494,7 @@ class _Replay(RecordedIterator):
 
     A resume tries two shortcuts before it loads all consumed batches again:
 
-    - If the framework prefetches, it loads the cursor from before the last batch was read.
+    - If the framework prefetches, it loads a saved cursor and reads only the last batch again.
     - With ``may_skip``, it loads only the first and the last few batches, and skips the gap.
     """
 
