@@ -169,7 +169,8 @@ class JobSupervisor:
 
         ``job_path`` is the file from which the child processes read ``job``. ``listener`` is the
         listening socket for this host's coordinator, or None if this host runs no coordinator.
-        ``scheduled`` records the job's end, for hosts that a scheduler starts too late.
+        ``scheduled`` decides the exit code and records the job's end, so that a host which the
+        scheduler starts after that end exits too.  A health command that can't run is an error.
         """
         require_runnable(job.config.detection.health_command)
         self._job = job

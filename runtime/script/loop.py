@@ -231,9 +231,10 @@ def is_exiting(frame: FrameType) -> bool:
 
 
 def has_passed(trace: TracebackType | None, place: Place) -> bool:
-    """Whether the traceback ``trace`` includes ``place``, which is an instruction or a function.
+    """Whether an exception was raised in a given function of the script, or passed through it.
 
-    If it does, the exception was raised there or has propagated through there.
+    ``trace`` is the exception's traceback.  ``place`` has the function's code, and may narrow the
+    question to one instruction in it.
     """
     while trace is not None:
         if trace.tb_frame.f_code is place.code and place.offset in (None, trace.tb_lasti):
