@@ -8,7 +8,7 @@ from test_inventory_reuse import start
 from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run
 
 from ftrain.runtime.extensions.checks.restart import resume
-from ftrain.runtime.script import look, objects
+from ftrain.runtime.script import look, modules
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.values import walker
 from ftrain.runtime.state.values.walker import Change, Walker
@@ -155,7 +155,7 @@ def target(tmp_path, monkeypatch):
     record = "sweeps/__init__.py,sha256=a,1\nsweeps/study.py,sha256=b,2\n"
     (tmp_path / "sweeps-1.0.dist-info" / "RECORD").write_text(record)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(objects, "_installed_files", {})
+    monkeypatch.setattr(modules, "_installed_files", {})
     yield
     for name in ("sweeps", "sweeps.study", "beside"):
         sys.modules.pop(name, None)
@@ -183,8 +183,8 @@ def test_an_inventory_that_took_the_package_for_the_scripts_raises_no_false_alar
     ).replace("len(studies)", "batch = batch * studies[1]")
     with monkeypatch.context() as released:
         released.setattr(resume, "VERSION", 1)
-        released.setattr(objects, "_installed_files", {})
-        released.setattr(objects, "_is_installed", lambda module, path: False)
+        released.setattr(modules, "_installed_files", {})
+        released.setattr(modules, "_is_installed", lambda module, path: False)
         released.setattr(walker, "_readers", {})
         run(source, steps=9)
     assert named(run(source)[2]) == lost

@@ -401,7 +401,7 @@ def as_released(release):
     with ExitStack() as stack:
         stack.enter_context(patch.object(observer, "write_trainers"))
         if stored is None:
-            stack.enter_context(patch.object(ownership.Experiment, "state", lambda _: b""))
+            stack.enter_context(patch.object(ownership.Experiment, "state", lambda *_: b""))
         else:
             known = json.loads(stored.read_bytes())[0]
             encode = patch.object(

@@ -13,7 +13,7 @@ from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
