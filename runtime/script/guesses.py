@@ -9,8 +9,7 @@ Each comment says what follows if the list is *too wide*, so that it matches a n
 not, and if it is *too narrow*.  Names that Python or a library fixes, such as ``backward``,
 ``sys.exit``, or a trainer's hooks, threads and files, are facts.  They stand next to the code that
 uses them.  So does the pattern by which DiLoCo groups a layer's parameters into one fragment,
-because a protocol module can't import this one
-(``runtime/extensions/replicas/diloco/protocol/schedule.py``).
+because a protocol module can't import this one.  ARCHITECTURE.md says where that pattern is.
 
 This module imports neither torch nor the rest of ftrain.
 """
