@@ -161,7 +161,8 @@ def test_a_hang_is_lost_time_and_a_failing_exporter_does_not_disturb_training(tm
         until(lambda: "metrics at" in launch.shown)
         until(lambda: scraped(port, "copy_step", level="parity") > [10])
         assert "back to the parity of step" in view(launch.run_dir)
-        assert len(scraped(port, "at_risk_seconds")) == 2
+        for failure in ("rank", "node", "job"):
+            assert len(scraped(port, "at_risk_seconds", failure=failure)) == 1
         os.kill(first_rank(launch.run_dir).pid, signal.SIGSTOP)
         until(lambda: scraped(port, "incidents_total", cause="stopped") == [1])
         assert scraped(port, "lost_seconds", cause="detection")[0] > 0
