@@ -278,6 +278,8 @@ class World:
         self.unaccounted = set()  # the sites that could train last, and were not seen to leave
         self.heard = {}  # each site's newest incarnation that this coordinator's state has heard of
         self.heard_training = {}  # and that it has heard to have the fleet's state
+        self.starters = set()  # the sites that the coordinator has last decided to begin with
+        self.known_at_start = set()  # the sites whose steps it knew at such a decision
         self.gathered_ticks = self.waited_ticks = self.started_view = 0
 
     def run(self):
@@ -330,6 +332,7 @@ class World:
 
     def end_coordinator(self):
         self.coordinator, self.gathered_ticks, self.waited_ticks = None, 0, 0
+        self.known_at_start = set()
         for site in self.sites:
             site.linked = site.asks_to_join = False
 
@@ -365,7 +368,17 @@ class World:
         elif is_new:
             self.reached[number] = status.state.step
             self.unaccounted.discard(number)
+        if self.cancels_start(number):
+            self.unaccounted -= self.starters
+            self.seen["cancelled start"] += 1
         self.coordinator.receive(status)
+
+    def cancels_start(self, number):
+        """Whether this site brings newer state after the decision to begin, but before the view."""
+        prepares = self.coordinator.phase in (Phase.PREPARING, Phase.HOLDING)
+        if not prepares or self.hard.view.members or number in self.known_at_start:
+            return False
+        return number in self.ahead_of(self.starters)
 
     def pump(self):
         while ready := self.coordinator.ready():
@@ -434,6 +447,8 @@ class World:
         else:
             self.seen["waited"] += self.waited_ticks > 0
         self.seen["ordinary crash"] += bool(present & self.unaccounted)
+        self.starters = present
+        self.known_at_start.update(self.reached)
         best = max(self.reached[number] for number in present)
         kept = (n for n, step in self.reached.items() if step <= best and n not in self.unaccounted)
         self.reached = {number: self.reached[number] for number in {*kept, *present}}

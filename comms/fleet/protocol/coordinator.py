@@ -20,7 +20,8 @@ While nothing changes it hears only link counters, and says nothing.  Theory of 
 * A member that was in a view never comes back in the same life (``incarnation``): a process that
   was stopped and wakes is told to LEAVE.
 * **A new start.**  A fleet without members waits ``join_ticks`` for an absent group that has newer
-  state than all that are there (:mod:`.known_steps`).
+  state than all that are there (:mod:`.known_steps`).  If it first hears of one while it prepares
+  the view, it gathers again.
 * A new coordinator waits for the peers' reports; where they all stand in the view of ``hard``
   nothing happens, else everybody halts once.
 """
@@ -486,8 +487,11 @@ class FleetCoordinator:
         broken = [joiner for joiner in joiners if not self._peers.present((joiner,))]
         late = self._ticks > self._limits.change_ticks or self._link_faults.has_failed(self._next)
         leaves = any(self._peers.leaves(member) for member in self._next.members)
-        if not (broken or late or leaves):
+        outdated = not view.members and self._steps.newer_came(self._next.numbers)
+        if not (broken or late or leaves or outdated):
             return False
+        if outdated:
+            self._steps.cancel_begin(self._next.numbers)
         unconnected = [] if broken else self._link_faults.unconnected_links(self._next)
         dead = self._router.failed((), unconnected)
         detour = self._router.detour(self._next.members) if unconnected else None

@@ -20,6 +20,8 @@ class KnownSteps:
         self._known = {one.member: one for one in stored}
         self._stored = tuple(self._known.values())
         self._changed = False
+        # The groups that were known at a start, which has included them or waited for them.
+        self._considered: set[int] = set()
 
     def to_store(self) -> tuple[KnownStep, ...]:
         """What the next coordinator has to know.  Steps in between cause no write."""
@@ -72,6 +74,7 @@ class KnownSteps:
 
     def begin(self, present: Collection[int]) -> None:
         """The fleet begins with the newest state of ``present``, and waits for no other again."""
+        self._considered.update(self._known)
         highest = self.highest(present)
         for one in list(self._known.values()):
             if one.member not in present and (one.training or one.step > highest):
@@ -81,6 +84,18 @@ class KnownSteps:
             else:
                 continue
             self._changed = True
+
+    def newer_came(self, present: Collection[int]) -> bool:
+        """Whether a group that was unknown at :meth:`begin` has newer state than ``present``."""
+        enough = self.highest(present) + FEW_STEPS
+        new = self._known.keys() - self._considered
+        return any(one.step > enough for one in self._of(new))
+
+    def cancel_begin(self, present: Collection[int]) -> None:
+        """The fleet does not begin with the state of ``present`` after all."""
+        for one in self._of(present):
+            self._known[one.member] = replace(one, training=False)
+        self._changed = True
 
     def _of(self, members: Collection[int]) -> list[KnownStep]:
         return [self._known[member] for member in members if member in self._known]
