@@ -135,6 +135,7 @@ class Site:
         self.machine = self.snapshot = self.stopping_since = self.restart_at = None
         self.fence, self.linked, self.trains, self.notes = 0, False, False, []
         self.asks_to_join = False  # as far as the coordinator has heard
+        self.has_lost_view = False  # its ring was granted from a coordinator state that is lost
 
     @property
     def shared_step(self):
@@ -247,6 +248,7 @@ class Site:
             members = self.world.views[effect.view].members
             self.members = tuple((one.member, one.incarnation) for one in members)
             self.machine.moved(effect.view)
+            self.has_lost_view &= not self.linked  # else the order is the lost coordinator's
 
     def adopt(self, donor):
         own, shared_step, notes = self.weights, self.shared_step, len(self.notes)
@@ -279,6 +281,7 @@ class World:
         self.heard = {}  # each site's newest incarnation that this coordinator's state has heard of
         self.heard_training = {}  # and that it has heard to have the fleet's state
         self.starters = set()  # the sites that the coordinator has last decided to begin with
+        self.first_donors = set()  # those with the highest step, until a ring is seen to train
         self.known_at_start = set()  # the sites whose steps it knew at such a decision
         self.gathered_ticks = self.waited_ticks = self.started_view = 0
 
@@ -320,6 +323,7 @@ class World:
                 self.hard, self.reached, self.unaccounted, self.heard = None, {}, set(), {}
                 self.heard_training, self.started_view = {}, 0
                 for other in self.sites:  # their numbers of changes are void
+                    other.has_lost_view = True
                     if other.machine is not None and not other.machine.status.view:
                         other.crash()
         elif kind == "roll back" and not runs and len(site.disk.versions()) > 1:
@@ -365,7 +369,7 @@ class World:
             (self.unaccounted.discard if status.leaving else self.unaccounted.add)(number)
         elif is_new and site.restarted:
             self.reached[number] = max(status.state.step, self.reached.get(number, 0))
-        elif is_new:
+        elif is_new or number not in self.reached:
             self.reached[number] = status.state.step
             self.unaccounted.discard(number)
         if self.cancels_start(number):
@@ -418,9 +422,14 @@ class World:
                 due = (weights.number + 13 * site.number) % self.case.snapshot_steps == 0
                 if checkpoint or due:
                     site.save(checkpoint=checkpoint)
-            if all(self.heard_training.get(one.number) == one.incarnation for one in sites):
-                self.reached |= {one.number: one.shared_step for one in sites}
-                self.unaccounted = {one.number for one in sites}
+            heard = [one for one in sites if self.heard_training.get(one.number) == one.incarnation]
+            self.reached |= {one.number: one.shared_step for one in heard}
+            if heard == sites:
+                # A ring that turns up after a new view was granted can't take that view back.
+                is_late = sites[0].has_lost_view and self.hard and self.hard.view.members
+                granted = self.unaccounted if is_late else set()
+                self.unaccounted = granted | {one.number for one in sites}
+                self.first_donors = set()
 
     # ---- the wait at a new start
 
@@ -433,7 +442,7 @@ class World:
         self.waited_ticks = self.waited_ticks + 1 if waits else 0
         assert self.waited_ticks <= JOIN_TICKS, "the wait for newer state has no end"
         if waits:
-            assert self.ahead_of(present) or self.unaccounted - present, (
+            assert self.ahead_of(present) or (self.unaccounted | self.first_donors) - present, (
                 "the fleet waits although no absent site can be ahead"
             )
             assert not present & self.unaccounted, "the fleet waits after an ordinary crash"
@@ -448,9 +457,12 @@ class World:
             self.seen["waited"] += self.waited_ticks > 0
         self.seen["ordinary crash"] += bool(present & self.unaccounted)
         self.starters = present
+        highest = max(self.sites[number].shared_step for number in present)
+        self.first_donors = {n for n in present if self.sites[n].shared_step == highest}
         self.known_at_start.update(self.reached)
         best = max(self.reached[number] for number in present)
-        kept = (n for n, step in self.reached.items() if step <= best and n not in self.unaccounted)
+        awaited = () if present & self.unaccounted else self.ahead_of(present)
+        kept = self.reached.keys() - self.unaccounted - {*awaited}
         self.reached = {number: self.reached[number] for number in {*kept, *present}}
         self.unaccounted &= present
         self.unaccounted |= {number for number in present if self.reached[number] == best}

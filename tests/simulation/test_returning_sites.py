@@ -22,6 +22,11 @@ ALONE = ((45, "stop", (0,)), (746, "crash", (1,)), (1002, "start", (0,)), (1004,
 STOPPED_AT_THE_START = Case(32, 2, False, 1, 25, 40, ALONE)
 # The fleet begins from site 0's snapshot, which is 12 steps older than that of site 1.
 BOTH_CRASH = Case(2, 2, False, 1, 25, 40, ((127, "crash", (0, 1)),))
+# Site 0 loses the coordinator's state.  Site 1 trains on, and is heard just after the next start.
+LOSS = ((402, "crash", (2,)), (407, "lose disk", (0,)), (697, "crash", (2,)))
+HEARD_LATE = Case(3, 3, False, 30, 3, 7, ((280, "kill", (0,)), (398, "start", (0,)), *LOSS))
+# Site 1 leaves two steps ahead of site 0's snapshot.  Site 0 goes on from that, and loses it.
+SLIGHTLY_AHEAD = draw(377)
 
 # The function, its text, the mistake, and a seed or a case that catches it.
 MUTANTS = {
@@ -69,6 +74,21 @@ MUTANTS = {
         STOPPED_AT_THE_START,
     ),
     "a group is awaited again": (KnownSteps, "begin", "del self._known[one.member]", "pass", 96),
+    "a group that was not awaited is forgotten": (
+        KnownSteps,
+        "begin",
+        "one in awaited",
+        "one.step > highest",
+        SLIGHTLY_AHEAD,
+    ),
+    "a start is never cancelled": (
+        KnownSteps,
+        "newer_came",
+        "one.step > enough",
+        "False",
+        HEARD_LATE,
+    ),
+    "a cancelled start counts": (KnownSteps, "cancel_begin", "=False", "=one.training", HEARD_LATE),
     "a peer keeps its step to itself": (FleetPeer, "_change", ", state=self._state", "", 1),
     "nothing is pinned": (GroupHistory, "_keep", "store.pin(key)", "pass", 2),
     "a start begins no branch": (GroupHistory, "begin_branch", "number,", "0,", 2),
@@ -100,11 +120,18 @@ def test_a_few_schedules():
     assert simulate(range(3))["catching up"]
     assert failure(STOPPED_AT_THE_START) is None
     assert World(BOTH_CRASH).run()["ordinary loss"]
+    assert failure(SLIGHTLY_AHEAD) is None
+
+
+def test_a_start_waits_for_newer_state_that_is_heard_of_before_the_first_view():
+    seen = World(HEARD_LATE).run()
+    assert seen["cancelled start"]
+    assert not seen["older state"]
 
 
 @pytest.mark.slow
 def test_many_schedules_with_every_kind_of_fault():
-    seen = simulate(range(3, 150))
+    seen = simulate(range(3, 170))
     print(seen)
     assert min(seen[kind] for kind in (*FAULTS, "kept the highest", "ordinary crash")) >= 100
     assert min(seen[kind] for kind in OUTCOMES) >= 5

@@ -73,11 +73,16 @@ class KnownSteps:
         return [one for one in absent if one.training or one.step > enough]
 
     def begin(self, present: Collection[int]) -> None:
-        """The fleet begins with the newest state of ``present``, and waits for no other again."""
+        """The fleet begins with the newest state of ``present``.
+
+        It forgets the groups that it has waited for in vain, so that no later start waits again.
+        The others still count, in case ``present`` later come back with older state.
+        """
         self._considered.update(self._known)
         highest = self.highest(present)
+        awaited = self.missing(present)
         for one in list(self._known.values()):
-            if one.member not in present and (one.training or one.step > highest):
+            if one.member not in present and (one.training or one in awaited):
                 del self._known[one.member]
             elif one.member in present and one.step == highest:
                 self._known[one.member] = replace(one, training=True)
