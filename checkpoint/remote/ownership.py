@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -36,7 +37,7 @@ def update(place: Place, name: str, change: Callable[[Tagged | None], bytes | No
 
 
 class PrefixOwnership:
-    """The rights of the job with ``token``.  It keeps no state, so any process may have one.
+    """The rights of the job with ``token``.  Any of its processes may have one.
 
     Without a token it stands for a command, which may change a prefix that no live job owns.
     The checks raise PrefixLostError for a replaced job, and PrefixOwnedError for a command.
@@ -45,6 +46,8 @@ class PrefixOwnership:
     def __init__(self, place: Place, token: str) -> None:
         self._place = place
         self._token = token
+        self._held: OwnerRecord | None = None  # what the last successful hold() wrote
+        self._held_s = 0.0  # when that call began
 
     def read(self) -> OwnerRecord | None:
         """The record; None if no job has owned the prefix, as with earlier releases."""
@@ -62,13 +65,18 @@ class PrefixOwnership:
         ``before_taking`` may raise.  What it has seen includes all that the previous owner has
         confirmed.  ``dead_revision`` is that of a record whose holder is known to be gone.
         """
+        began_s = time.monotonic()
         obstacle = None
+        written = None
 
         def change(found: Tagged | None) -> bytes | None:
-            nonlocal obstacle
-            record = _decode(found)
+            nonlocal obstacle, written
+            written = None
+            record = _decode(found) or self._record_within_lease()
             if record and record.is_held_by(self._token):
-                return _encode(record.renewed(holder, state))
+                written = record.renewed(holder, state)
+                return _encode(written)
+            self._held = None
             if record and self._token in record.former:
                 raise self._refusal(record)
             if state is OwnerState.RELEASED:
@@ -80,9 +88,12 @@ class PrefixOwnership:
                     return None
             before_taking()
             taken = record.taken_by(holder) if record else OwnerRecord(holder=holder)
-            return _encode(taken.renewed(holder, state))
+            written = taken.renewed(holder, state)
+            return _encode(written)
 
         update(self._place, OWNER_NAME, change)
+        self._held = written
+        self._held_s = began_s
         return obstacle
 
     def require(self, *, adding: bool = False) -> None:
@@ -132,6 +143,16 @@ class PrefixOwnership:
             return _encode(self._checked(record, adding=False).reserving(generation))
 
         update(self._place, OWNER_NAME, change)
+
+    def _record_within_lease(self) -> OwnerRecord | None:
+        """What to renew if the record is missing; None once another job may have taken over.
+
+        A user may delete the record, and rclone's server loses it for a moment when two writes
+        overlap.  The checks of a takeover would then take this job's direct uploads for another's.
+        """
+        if self._held is None or not self._held.left_s(time.monotonic() - self._held_s):
+            return None
+        return replace(self._held, rescuer="")  # a reservation since then may have ended the rescue
 
     def _checked(self, record: OwnerRecord | None, *, adding: bool) -> OwnerRecord:
         if record is not None:

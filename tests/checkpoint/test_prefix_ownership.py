@@ -15,6 +15,7 @@ from sending import send
 
 from ftrain.checkpoint.protocol.marks import Mark, Marks
 from ftrain.checkpoint.protocol.retention import Retention
+from ftrain.checkpoint.remote.bucket import BucketStore
 from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.messages import StoreHeld, StoreHold
@@ -187,6 +188,37 @@ def test_a_deleted_record_is_written_again(job):
 
     assert asyncio.run(renew()) is None
     assert first.upload(1, 6).step == 6
+
+
+def test_a_missing_record_does_not_stop_a_job_that_uploads_directly(job):
+    job("earlier", lease_s=0).hold()
+    first = job("a")
+    first.hold()
+    first.upload(1, 5)
+    bucket = BucketStore(first.local.directory, first.remote)
+    bucket.begin_fence(2, "run", VersionId(1, 5))  # this generation is on no disk
+    first.hold(running=True)
+    first.remote.place.remove("owner.json")
+    with pytest.raises(ObjectStoreError, match="does not own") as refusal:
+        first.remote.require_owner()
+    assert refusal.value.transient
+
+    assert first.hold(running=True) == StoreHeld()
+    first.remote.require_owner()
+    record = first.remote.ownership.read()
+    assert (record.reserved, record.former) == (2, ("earlier",))
+
+
+def test_a_record_that_is_missing_after_the_lease_is_no_proof_of_ownership(job):
+    first, second = job("a", lease_s=0), job("b")
+    first.hold()
+    first.upload(1, 5)
+    second.hold()
+    second.local.begin_fence(2, "run", VersionId(1, 5))
+    second.upload(2, 9)
+    second.remote.place.remove("owner.json")
+    with pytest.raises(DivergedError, match=r"has step 9, while .* has step 5"):
+        first.hold(running=True)
 
 
 def test_survivors_may_save_until_a_new_node_0_begins_a_generation(job, tmp_path):
