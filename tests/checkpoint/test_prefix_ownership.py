@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import pytest
 from remote_samples import save
+from s3_server import gateway
 from sending import send
 
 from ftrain.checkpoint.protocol.marks import Mark, Marks
@@ -60,12 +61,23 @@ class Job:
         )
 
 
+def drop_conditions(method, path, headers):
+    del headers["If-Match"]
+    del headers["If-None-Match"]
+
+
 @pytest.fixture
 def uri(request, tmp_path):
     kind = getattr(request, "param", "file")
     if kind == "file":
-        return (tmp_path / "bucket").as_uri()
-    return request.getfixturevalue(kind).uri("bucket/run")
+        yield (tmp_path / "bucket").as_uri()
+    elif kind == "moto_without_conditions":
+        server = request.getfixturevalue("conditional_s3")
+        with gateway(server, "bucket/run", drop_conditions) as proxied:
+            assert not Place(proxied).enforces_conditions()
+            yield proxied
+    else:
+        yield request.getfixturevalue(kind).uri("bucket/run")
 
 
 @pytest.fixture
@@ -105,7 +117,10 @@ def test_a_replaced_job_changes_nothing(job):
     assert store.place.sizes() == before
 
 
-@ALL_STORES
+# Not on rclone, which can lose an object when two writes of it overlap (s3_server.py).
+@pytest.mark.parametrize(
+    "uri", ["file", "conditional_s3", "moto_without_conditions"], indirect=True
+)
 def test_the_processes_of_one_job_do_not_disturb_each_other(job):
     job("a").hold()
 

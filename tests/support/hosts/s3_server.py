@@ -1,7 +1,8 @@
 """Real S3 servers on loopback, which can be paused and killed, and a proxy for them.
 
 - ``S3Server`` (fixture ``s3``) is rclone. It checks signatures and keeps objects as files, but
-  ignores the conditions of writes.
+  ignores the conditions of writes. When two writes of one object overlap, it can report the object
+  as missing or send a wrong length, until its directory cache expires.
 - ``ConditionalS3Server`` (fixture ``conditional_s3``) is moto. It enforces the conditions, but
   checks no signatures and keeps objects in memory.
 
@@ -77,6 +78,7 @@ class S3Server:
     def command(self) -> list[str]:
         """The server's command line."""
         command = [rclone(), "serve", "s3", str(self.folder), "--addr", f"127.0.0.1:{self.port}"]
+        command += ["--dir-cache-time", "1s"]  # as in the manual
         return [*command, "--auth-key", f"{KEY},{SECRET}", "--config", "", *self._options]
 
     def start(self) -> None:
