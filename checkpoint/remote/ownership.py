@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,6 +18,9 @@ from ftrain.comms.wire import BAD_INPUT
 OWNER_NAME = "owner.json"
 CLOCK_NAME = "owner.clock"
 _ATTEMPTS = 20  # each that fails means that another process has written
+_PAUSE_S = 0.005  # after the first failed attempt, doubled for each further one
+_PAUSE_S_MAX = 0.5
+_RANDOM = random.SystemRandom()  # a rank's own random numbers must not change
 _DAMAGED = OwnerRecord(holder=Holder(token="", description=f"unknown: {OWNER_NAME} is damaged"))
 
 
@@ -25,11 +29,13 @@ def update(place: Place, name: str, change: Callable[[Tagged | None], bytes | No
 
     ``change`` may be called again with its own result, if the store's answer was lost.
     """
-    for _ in range(_ATTEMPTS):
+    for attempt in range(_ATTEMPTS):
         found = place.get_tagged(name)
         content = change(found)
         if content is None or place.put_if(name, content, found.tag if found else None) is not None:
             return
+        # Without a random pause, two writers can fall into step, and the same one loses each time.
+        time.sleep(min(_PAUSE_S * 2**attempt, _PAUSE_S_MAX) * _RANDOM.uniform(0.5, 1))
     raise ObjectStoreError(
         f"{place.where(name)} was not written, because the store said {_ATTEMPTS} times that it had"
         " changed: check that no cache or proxy answers for the store"

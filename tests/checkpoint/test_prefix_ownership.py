@@ -8,6 +8,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from remote_samples import save
@@ -16,6 +17,7 @@ from sending import send
 
 from ftrain.checkpoint.protocol.marks import Mark, Marks
 from ftrain.checkpoint.protocol.retention import Retention
+from ftrain.checkpoint.remote import ownership
 from ftrain.checkpoint.remote.bucket import BucketStore
 from ftrain.checkpoint.remote.common_history import send_fences, take_prefix
 from ftrain.checkpoint.remote.place import Place
@@ -131,6 +133,26 @@ def test_the_processes_of_one_job_do_not_disturb_each_other(job):
     with ThreadPoolExecutor() as pool:
         list(pool.map(work, [job("a").hold, job("a").remote.renew, job("a").remote.require_owner]))
     assert job("a").remote.ownership.read().former == ()
+
+
+def test_a_write_waits_for_another_writer_but_not_forever(uri, monkeypatch):
+    place = Place(uri)
+    pauses = []
+    monkeypatch.setattr(ownership, "time", SimpleNamespace(sleep=pauses.append))
+
+    def write_beside_another_writer(busy_s):
+        def change(found):
+            if sum(pauses) < busy_s:
+                place.put("record", os.urandom(16))
+            return b"mine"
+
+        pauses.clear()
+        ownership.update(place, "record", change)
+
+    write_beside_another_writer(busy_s=2)
+    assert place.get("record") == b"mine"
+    with pytest.raises(ObjectStoreError, match="said 20 times that it had changed"):
+        write_beside_another_writer(busy_s=10)
 
 
 @pytest.mark.parametrize("uri", ["file", "conditional_s3"], indirect=True)
