@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import random
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,6 +11,7 @@ import msgspec
 
 from ftrain.checkpoint.remote.place import Place, Tagged
 from ftrain.checkpoint.remote.protocol.ownership import Holder, OwnerRecord, OwnerState
+from ftrain.checkpoint.remote.trouble import backoff_s
 from ftrain.comms.errors import ObjectStoreError, PrefixLostError, PrefixOwnedError
 from ftrain.comms.wire import BAD_INPUT
 
@@ -20,7 +20,6 @@ CLOCK_NAME = "owner.clock"
 _ATTEMPTS = 20  # each that fails means that another process has written
 _PAUSE_S = 0.005  # after the first failed attempt, doubled for each further one
 _PAUSE_S_MAX = 0.5
-_RANDOM = random.SystemRandom()  # a rank's own random numbers must not change
 _DAMAGED = OwnerRecord(holder=Holder(token="", description=f"unknown: {OWNER_NAME} is damaged"))
 
 
@@ -29,13 +28,13 @@ def update(place: Place, name: str, change: Callable[[Tagged | None], bytes | No
 
     ``change`` may be called again with its own result, if the store's answer was lost.
     """
-    for attempt in range(_ATTEMPTS):
+    for attempt in range(1, _ATTEMPTS + 1):
         found = place.get_tagged(name)
         content = change(found)
         if content is None or place.put_if(name, content, found.tag if found else None) is not None:
             return
         # Without a random pause, two writers can fall into step, and the same one loses each time.
-        time.sleep(min(_PAUSE_S * 2**attempt, _PAUSE_S_MAX) * _RANDOM.uniform(0.5, 1))
+        time.sleep(backoff_s(attempt, _PAUSE_S, _PAUSE_S_MAX))
     raise ObjectStoreError(
         f"{place.where(name)} was not written, because the store said {_ATTEMPTS} times that it had"
         " changed: check that no cache or proxy answers for the store"

@@ -23,6 +23,7 @@ from ftrain.comms.errors import (
 
 _T = TypeVar("_T")
 _DETAIL_CHARACTERS_MAX = 200
+_RANDOM = random.SystemRandom()  # a rank's own random numbers must not change
 
 # By the messages of backends/responses.py and of pyarrow, in this order.
 _WRONG_REGION = re.compile(
@@ -128,16 +129,23 @@ def error_detail(error: BaseException) -> str:
     return lines[0][:_DETAIL_CHARACTERS_MAX].rstrip(" .")
 
 
+def backoff_s(attempt: int, first_s: float, longest_s: float) -> float:
+    """The pause after a failed attempt, counted from 1.  It doubles each time, up to a limit.
+
+    It is shortened at random, so that processes that fail together do not come back together.
+    """
+    return min(longest_s, first_s * 2.0 ** (attempt - 1)) * _RANDOM.uniform(0.5, 1)
+
+
 class Retrying:
     """Does operations again that failed for a reason that may pass; each failure is told.
 
-    Thread-safe.  The pauses are drawn, so that nodes that fail together do not come back together.
+    Thread-safe.
     """
 
     def __init__(self, limits: Limits, tell: Callable[[str], None]) -> None:
         self._limits = limits
         self._tell = tell
-        self._random = random.Random()
         self._never = threading.Event()
 
     def run(self, what: str, action: Callable[[], _T]) -> _T:
@@ -149,18 +157,13 @@ class Retrying:
             except ObjectStoreError as error:
                 if attempt == attempts or not error.transient:
                     raise
-                pause_s = self._pause_s(attempt)
+                pause_s = backoff_s(attempt, self._limits.pause_s, self._limits.pause_s_max)
                 self._tell(
                     f"{what} failed, attempt {attempt} of {attempts}, again in {pause_s:.1f} s: "
                     f"{error}"
                 )
             self._never.wait(pause_s)
         raise AssertionError("the last attempt returns or raises")
-
-    def _pause_s(self, attempt: int) -> float:
-        limits = self._limits
-        longest = min(limits.pause_s_max, limits.pause_s * 2.0 ** (attempt - 1))
-        return longest * (0.5 + self._random.random() / 2)
 
 
 __getattr__ = moved_names(__name__)

@@ -83,7 +83,7 @@ MUTANTS = {
     ),
     "a start is never cancelled": (
         KnownSteps,
-        "newer_came",
+        "found_newer_state",
         "one.step > enough",
         "False",
         HEARD_LATE,

@@ -487,7 +487,7 @@ class FleetCoordinator:
         broken = [joiner for joiner in joiners if not self._peers.present((joiner,))]
         late = self._ticks > self._limits.change_ticks or self._link_faults.has_failed(self._next)
         leaves = any(self._peers.leaves(member) for member in self._next.members)
-        outdated = not view.members and self._steps.newer_came(self._next.numbers)
+        outdated = not view.members and self._steps.found_newer_state(self._next.numbers)
         if not (broken or late or leaves or outdated):
             return False
         if outdated:

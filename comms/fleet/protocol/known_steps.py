@@ -90,7 +90,7 @@ class KnownSteps:
                 continue
             self._changed = True
 
-    def newer_came(self, present: Collection[int]) -> bool:
+    def found_newer_state(self, present: Collection[int]) -> bool:
         """Whether a group that was unknown at :meth:`begin` has newer state than ``present``."""
         enough = self.highest(present) + FEW_STEPS
         new = self._known.keys() - self._considered
