@@ -73,7 +73,7 @@ __all__ = [
     "keep",
     "replica_group",
 ]
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 sys.meta_path.append(MovedModules())
 

@@ -247,7 +247,7 @@ def test_a_released_host_is_refused_before_it_sends_a_message():
 def test_a_join_request_of_another_version_is_refused_with_both_versions(released):
     request = wire.decode(bytes.fromhex(released))
     hosts = HostRegistry(surface.job_with(FtrainConfig(launch=LaunchConfig(nnodes=2))))
-    versions = "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"
+    versions = "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
     (version,) = [one for one in versions if one.encode().hex() in released]
     assert asyncio.run(hosts.admit(request, channel=None)) == (
         f"node 1 runs ftrain {version}, but the host of the coordinator runs {ftrain.__version__}:"
