@@ -36,7 +36,12 @@ LAUNCH_OPTIONS = {
     # rounding differences between CPUs.
     "diloco": "--replica-groups 2 diloco=streaming diloco.inner_steps=18 diloco.fragments=2"
     " diloco.overlap_steps=7 diloco.bits=32 fleet.groups_min=2 fleet.silence_s=30",
+    "float8": "--nproc-per-node 2",
+    "packed": "--nproc-per-node 2",
+    "stages": "--nproc-per-node 4",
 }
+LAYOUTS = ("float8", "packed", "stages")
+WITH_KILL = ("session", "kept", "frozen")
 KILL = ("faults=kill_rank", "faults.at_step=5", "faults.rank=1")
 STOP_STEP = "20"
 WORKING_DIRECTORY = "WORKING_DIRECTORY"
@@ -71,7 +76,7 @@ def store_undisturbed(kind, folder):
 
 
 def store_launch(kind, folder):
-    command = launch_command(kind, *(() if kind in ("diloco", "attach", "unsaved") else KILL))
+    command = launch_command(kind, *(KILL if kind in WITH_KILL else ()))
     with subprocess.Popen([*command, STOP_STEP], cwd=folder) as launch:
         while not (folder / "stop-me").exists():
             assert launch.poll() is None
@@ -127,7 +132,7 @@ def main(target, kinds):
             else:
                 command = [sys.executable, JOB.name, kind, STOP_STEP]
                 subprocess.run(command, cwd=folder, env=os.environ | ONE_CPU_RANK, check=True)
-            if kind == "diloco":
+            if kind in ("diloco", *LAYOUTS):
                 store_undisturbed(kind, folder)
             compress_files(folder)
             # DeepSpeed puts a copy of its own zero_to_fp32.py beside the tags.

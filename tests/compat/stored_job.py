@@ -2,6 +2,7 @@
 
 Each uses only the API of the oldest release that stored it. It resumes from the working directory
 if it can, and records its tensors there as JSON, right after restoring and when it ends.
+The kind "stages" takes its number of stages as a further argument.
 """
 
 import json
@@ -248,6 +249,141 @@ def with_diloco(stop_step):
     record("final", *parts, rank=group)  # after the final sync
 
 
+def whole(tensor):
+    if not hasattr(tensor, "full_tensor"):
+        return tensor.tolist()
+    gathered = tensor.detach().full_tensor()
+    return getattr(gathered, "_tensor", gathered).tolist()  # torchao wraps a float8 layer's weight
+
+
+def record_whole(name, model, optimizer, **more):
+    """One record for all ranks, with whole tensors by name, so that it is equal on any layout."""
+    named = dict(model.named_parameters())
+    weights = {key: whole(p) for key, p in named.items()}
+    states = {
+        key: {field: whole(value) for field, value in sorted(optimizer.state.get(p, {}).items())}
+        for key, p in named.items()
+    }
+    shared = {"lr": optimizer.param_groups[0]["lr"], **more}
+    ranks = [None] * dist.get_world_size()
+    dist.all_gather_object(ranks, (weights, states, shared))
+    for their_weights, their_states, their_shared in ranks:
+        assert their_shared == shared
+        weights |= their_weights
+        states |= their_states
+    if dist.get_rank() == 0:
+        content = shared | {"weights": weights, "optimizer": states}
+        Path(f"{name}-0.json").write_text(json.dumps(content) + "\n")
+
+
+def linear(size, offset):
+    layer = torch.nn.Linear(size, size)
+    layer.weight.data.copy_(values(size, size, offset) / 2)
+    layer.bias.data.copy_(values(1, size, offset + 9)[0] / 2)
+    return layer
+
+
+def with_float8(stop_step):
+    """torchao's float8 all-gather. A weight gains an inner tensor, its scale, in the first step."""
+    from torch.distributed.fsdp import fully_shard
+    from torchao import float8
+
+    import ftrain
+
+    class Branches(torch.nn.ModuleList):
+        def forward(self, x):
+            return self[0](x) - self[1](x.flip(0))
+
+    dist.init_process_group("gloo")
+    model = Branches([linear(16, 0), linear(16, 40)])
+    config = float8.Float8LinearConfig(enable_fsdp_float8_all_gather=True, emulate=True)
+    float8.convert_to_float8_training(model, config=config)
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    fully_shard(model, mesh=mesh, reshard_after_forward=True)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+    losses = []
+    ftrain.keep(lambda: losses)
+    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS)
+    record_whole("restored", model, optimizer, step=session.step, losses=losses)
+    for step, _ in session.steps():
+        # The loss is linear in the weights, so the gradients don't depend on them. Otherwise
+        # quantisation would amplify the rounding differences between CPUs.
+        loss = (model(values(16, 16, step)) * values(16, 16, 3 * step + 1)).mean()
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        float8.precompute_float8_dynamic_scale_for_fsdp(model)
+        losses.append(loss.item())
+        record_whole("final", model, optimizer, step=step + 1, losses=losses)
+        offer_stop(step, stop_step)
+    dist.destroy_process_group()
+
+
+def with_packed(stop_step):
+    """Fused weights under tensor parallelism: a rank holds a part of each half, so not one box."""
+    from torch.distributed.tensor import distribute_tensor
+    from torch.distributed.tensor.placement_types import _StridedShard
+
+    import ftrain
+
+    dist.init_process_group("gloo")
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+
+    def packed(tensor, dim):
+        return distribute_tensor(tensor, mesh, [_StridedShard(dim, split_factor=2)])
+
+    model = torch.nn.Module()
+    model.rows = torch.nn.Parameter(packed(values(8, 3, 0), 0))
+    model.columns = torch.nn.Parameter(packed(values(3, 8, 30), 1))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS)
+    record_whole("restored", model, optimizer, step=session.step)
+    for step, _ in session.steps():
+        for dim, weight in enumerate((model.rows, model.columns)):
+            target = packed(values(*weight.shape, 60 + step), dim)
+            (weight.to_local() - target.to_local()).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        record_whole("final", model, optimizer, step=step + 1)
+        offer_stop(step, stop_step)
+    dist.destroy_process_group()
+
+
+def with_stages(stop_step, stages=2):
+    """The script's own pipeline, with FSDP2 in each stage. Stages keep the whole model's names."""
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+
+    import ftrain
+
+    dist.init_process_group("gloo")
+    replicas = dist.get_world_size() // stages
+    mesh = dist.init_device_mesh("cpu", (stages, replicas), mesh_dim_names=("pp", "dp"))
+    index, replica = mesh.get_coordinate()
+    model = torch.nn.Sequential()
+    for number in range(4 * index // stages, 4 * (index + 1) // stages):
+        model.add_module(f"layer{number}", linear(4, 20 * number))
+        model.add_module(f"tanh{number}", torch.nn.Tanh())
+    fully_shard(model, mesh=mesh["dp"])
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=13, gamma=0.5)
+    stage = PipelineStage(model, index, stages, torch.device("cpu"), group=mesh["pp"].get_group())
+    schedule = Schedule1F1B(stage, 4, loss_fn=torch.nn.functional.mse_loss)
+    session = ftrain.Session(
+        model=model, optimizer=optimizer, scheduler=scheduler, total_steps=STEPS
+    )
+    record_whole("restored", model, optimizer, step=scheduler.last_epoch)
+    for step, _ in session.steps():
+        x, y = (values(8, 4, step + offset).chunk(replicas)[replica] for offset in (5, 11))
+        schedule.step(*([x] if stage.is_first else []), target=y if stage.is_last else None)
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
+        record_whole("final", model, optimizer, step=scheduler.last_epoch)
+        offer_stop(step, stop_step)
+    dist.destroy_process_group()
+
+
 def with_dcp(stop_step):
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
@@ -325,4 +461,4 @@ def with_deepspeed(stop_step):
 
 
 if __name__ == "__main__":
-    globals()[f"with_{sys.argv[1]}"](int(sys.argv[2]) if sys.argv[2:] else STEPS)
+    globals()[f"with_{sys.argv[1]}"](*map(int, sys.argv[2:] or [STEPS]))

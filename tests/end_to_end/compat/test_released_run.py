@@ -153,6 +153,35 @@ def test_a_diloco_run_resumes_with_a_pending_exchange(stored, tmp_path):
     assert load(tmp_path / "final-0.json")["weights"] == load(tmp_path / "final-1.json")["weights"]
 
 
+def assert_whole_state_resumed(stored, folder):
+    """As ``assert_resumed``, for the jobs that record whole tensors by name."""
+    assert load(folder / "restored-0.json") == load(stored / "final-0.json")
+    found, expected = load(folder / "final-0.json"), load(stored / "undisturbed.json")
+    assert (found["step"], found["lr"]) == (stored_job.STEPS, expected["lr"])
+    for part in ("weights", "optimizer"):
+        torch.testing.assert_close(found[part], expected[part], rtol=0, atol=1e-5)
+
+
+@pytest.mark.end_to_end
+@each_stored("packed", "stages")
+def test_a_sharded_run_resumes_on_its_layout(stored, tmp_path):
+    resume(stored, tmp_path)
+    assert_whole_state_resumed(stored, tmp_path)
+
+
+@pytest.mark.end_to_end
+@pytest.mark.skipif(not importlib.util.find_spec("torchao"), reason="torchao is not installed")
+@each_stored("float8")
+def test_a_float8_run_with_precomputed_scales_resumes(stored, tmp_path):
+    resume(stored, tmp_path)
+    assert_whole_state_resumed(stored, tmp_path)
+    # Only the loss depends on the scales. In later steps, another CPU may round a weight to
+    # another float8 value.
+    first = load(stored / "final-0.json")["step"]
+    found, expected = load(tmp_path / "final-0.json"), load(stored / "undisturbed.json")
+    assert found["losses"][first] == pytest.approx(expected["losses"][first], abs=1e-6)
+
+
 @each_stored("dcp")
 def test_a_dcp_checkpoint_resumes(stored, tmp_path):
     unpack(stored, tmp_path)
