@@ -36,6 +36,8 @@ LAUNCH_OPTIONS = {
     # rounding differences between CPUs.
     "diloco": "--replica-groups 2 diloco=streaming diloco.inner_steps=18 diloco.fragments=2"
     " diloco.overlap_steps=7 diloco.bits=32 fleet.groups_min=2 fleet.silence_s=30",
+    # Direct uploads. The server is in AWS_ENDPOINT_URL, so its port is in no stored file.
+    "bucket": "--nproc-per-node 2 spot=other checkpoint.remote=s3://bucket/checkpoints",
     "float8": "--nproc-per-node 2",
     "packed": "--nproc-per-node 2",
     "stages": "--nproc-per-node 4",
@@ -50,6 +52,7 @@ STORED_IN = Path("/tmp/example-run")
 ONE_CPU_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "DS_ACCELERATOR": "cpu"}
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # how a fleet tells hosts apart
 WITH_PATHS = ("logs", "handoff-launch")  # left out, because they name the libraries' files
+OWNER = "owner.json"  # is among a bucket's checkpoints, and names the job's host
 PLAIN_BYTES_MAX = 60_000
 
 
@@ -61,7 +64,8 @@ def launch_command(kind, *overrides):
 
 def replace_in_files(folder, replacements):
     for path in folder.rglob("*"):
-        if path.is_file() and "checkpoints" not in path.relative_to(folder).parts:
+        of_checkpoint = "checkpoints" in path.relative_to(folder).parts and path.name != OWNER
+        if path.is_file() and not of_checkpoint:
             content = path.read_bytes()
             for old, new in replacements.items():
                 content = content.replace(old.encode(), new.encode())
@@ -75,9 +79,9 @@ def store_undisturbed(kind, folder):
         shutil.copy(Path(name, "final-0.json"), folder / "undisturbed.json")
 
 
-def store_launch(kind, folder):
+def store_launch(kind, folder, env=None):
     command = launch_command(kind, *(KILL if kind in WITH_KILL else ()))
-    with subprocess.Popen([*command, STOP_STEP], cwd=folder) as launch:
+    with subprocess.Popen([*command, STOP_STEP], cwd=folder, env=env) as launch:
         while not (folder / "stop-me").exists():
             assert launch.poll() is None
             time.sleep(0.01)
@@ -94,8 +98,26 @@ def store_launch(kind, folder):
         sys.executable: "python",
         json.dumps(socket.gethostname()): json.dumps(HOST),
         f'"{socket.gethostname()} pid:': f'"{HOST} pid:',  # the name of a pid namespace
+        f" on {socket.gethostname()}, pid ": f" on {HOST}, pid ",  # the owner of a bucket's prefix
     }
     replace_in_files(folder, replacements | {secret: "0" * len(secret) for secret in secrets})
+
+
+def store_bucket(folder):
+    """Only the objects, in served/bucket. The run directory vanishes with its machine."""
+    sys.path.append(str(Path(__file__).parents[1] / "support/hosts"))
+    from s3_server import ENVIRONMENT, S3Server, endpoint_of
+
+    (folder / "served/bucket").mkdir(parents=True)
+    server = S3Server(folder / "served")
+    server.start()
+    try:
+        endpoint = {"AWS_ENDPOINT_URL": endpoint_of(server.uri("bucket"))}
+        store_launch("bucket", folder, os.environ | ENVIRONMENT | endpoint)
+    finally:
+        server.kill()
+    assert not list((folder / "run").rglob("*.seg")), "the uploads were not direct"
+    shutil.rmtree(folder / "run")
 
 
 def store_log(run, folder):
@@ -127,7 +149,9 @@ def main(target, kinds):
     for kind in kinds:
         with working_directory() as folder:
             shutil.copy(JOB, folder)
-            if kind in LAUNCH_OPTIONS:
+            if kind == "bucket":
+                store_bucket(folder)
+            elif kind in LAUNCH_OPTIONS:
                 store_launch(kind, folder)
             else:
                 command = [sys.executable, JOB.name, kind, STOP_STEP]

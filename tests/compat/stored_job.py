@@ -104,6 +104,10 @@ def with_session(stop_step, table=None):
     dist.destroy_process_group()
 
 
+def with_bucket(stop_step):
+    with_session(stop_step)
+
+
 def with_frozen(stop_step):
     # A resumed run starts with zeros, so its table can only come from the checkpoint.
     with_session(stop_step, frozen_table() * (stop_step < STEPS))

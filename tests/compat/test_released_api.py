@@ -183,19 +183,22 @@ def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
     intervals = {"snapshot.every_steps", "snapshot.parity_lag_max", "detection.digest_every_steps"}
     chosen = {*intervals, "checkpoint.durable_every_s", "snapshot.overhead_max"}
-    chosen.add("checkpoint.remote_every_s")
-    assert resolve([]).checkpoint.upload_every_s == released["checkpoint.remote_every_s"]
-    chosen.add("checkpoint.remote_streams")
-    assert resolve([]).checkpoint.copy_streams == released.get("checkpoint.remote_streams", 4)
-    chosen.add("snapshot.scrub_every_s")
-    assert resolve([]).snapshot.scrub_s == released.get("snapshot.scrub_every_s", 60)
+    for key, effective in {
+        "checkpoint.remote_every_s": resolve([]).checkpoint.upload_every_s,
+        "checkpoint.remote_streams": resolve([]).checkpoint.copy_streams,
+        "snapshot.scrub_every_s": resolve([]).snapshot.scrub_s,
+    }.items():
+        chosen.add(key)
+        assert effective == SURFACES["be85a73c"]["config"][key]
+        assert released.get(key) in (effective, None)  # None since 0.6.0
     measured = dict.fromkeys(chosen & released.keys())
     assert resolve([]).snapshot.budget == SURFACES["f7c14eb"]["config"]["snapshot.overhead_max"]
     every_s = SURFACES["b39c49d"]["config"]["checkpoint.durable_every_s"]
     assert resolve([]).checkpoint.every_s == every_s
     assert released["checkpoint.durable_every_s"] in (every_s, None)  # None since 0.3.0
-    # In every release that has this key, max_restarts on the command line decides its "auto".
-    implied = {"launch.start_over": "continue"} if "launch.start_over" in released else {}
+    # In every release that has these keys, max_restarts on the command line decides their defaults.
+    implied = {"launch.start_over": "continue", "launch.outage_restarts": 0}
+    implied = {key: value for key, value in implied.items() if key in released}
     for given, expected in (([], released | measured), (overrides, released | implied)):
         today = surface.flatten(resolve(given))
         assert {key: today[key] for key in released} == expected

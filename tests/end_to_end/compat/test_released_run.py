@@ -13,6 +13,7 @@ import torch
 from forked_script import DEEPSPEED, imported, python
 from framework_runs import FRAMEWORKS
 from launching import run_launch
+from s3_server import endpoint_of
 from store_run import (
     HOST,
     JOB,
@@ -62,6 +63,10 @@ def unpack(stored, folder):
 
 def resume(stored, folder, **expected):
     unpack(stored, folder)
+    return launch_again(stored, folder, **expected)
+
+
+def launch_again(stored, folder, **expected):
     options = *LAUNCH_OPTIONS[stored.name].split(), "launch.threads_per_rank=1"
     return run_launch(folder, *options, script=JOB.name, arguments=[stored.name], **expected)
 
@@ -151,6 +156,25 @@ def test_a_diloco_run_resumes_with_a_pending_exchange(stored, tmp_path):
     for group in (0, 1):
         assert_resumed(stored, tmp_path, group, expected=load(stored / "undisturbed.json"))
     assert load(tmp_path / "final-0.json")["weights"] == load(tmp_path / "final-1.json")["weights"]
+
+
+@pytest.mark.end_to_end
+@each_stored("bucket")
+def test_direct_uploads_resume_on_a_new_machine(stored, tmp_path, s3):
+    unpack(stored, tmp_path)  # into the folder that the server shows
+    machine = tmp_path / "machine"
+    machine.mkdir()
+    shutil.copy(JOB, machine)
+    launch_again(stored, machine, env={"AWS_ENDPOINT_URL": endpoint_of(s3.uri("bucket"))})
+    for rank in range(stored_job.RANKS):
+        assert_resumed(stored, machine, rank)
+    first, last = (
+        load(*s3.folder.glob(f"bucket/checkpoints/*/{step}.json"))
+        for step in (21, stored_job.STEPS)
+    )
+    assert first["extra"]["direct"]
+    assert last["extra"]["direct"]
+    assert last["run_id"] == first["run_id"]
 
 
 def assert_whole_state_resumed(stored, folder):
@@ -258,11 +282,13 @@ def test_the_fixtures_hold_no_secret_host_name_or_absolute_path():
     for path in filter(Path.is_file, RELEASES.glob("*/*/**/*")):
         text = content(path).decode("ascii", errors="replace")
         if "checkpoints" in path.parts:  # these are not edited, and name the folder of the job
-            text = text.replace(f"{STORED_IN}/trainer_output", "").replace(str(STORED_IN), "")
+            for inside in ("/trainer_output", "/run/checkpoints", ""):
+                text = text.replace(f"{STORED_IN}{inside}", "")
         assert not re.findall(r"(?<![\w.])(?<!s3:/)/[a-z]{3,}/[\w.-]+", text), path
         assert set(re.findall(r"\b[0-9a-f]{64}\b", text)) <= {"0" * 64}, path
         hosts = re.findall(r'"\w*(?:host|hostname|address|bind)": ?"(?!0{36}-)([^":]+)', text)
         hosts += re.findall(r'"([^"]+) pid:\[', text)
+        hosts += re.findall(r" on (\S+), pid \d", text)
         assert set(hosts) <= {"127.0.0.1", HOST}, path
 
 
