@@ -1,16 +1,22 @@
 """Which bytes of one shard of a tensor are which bytes of another: arithmetic of boxes.
 
-A *box* is a hyper-rectangle of a global tensor; a shard holds one box in row-major order.  A
-durable file holds a run of elements of a box.  Any change of the number of ranks, or of the way
-that tensors are laid over them, is an intersection of boxes.  Nothing here touches memory.
+A *box* is a hyper-rectangle of a global tensor.  A shard's *region* is the part of that tensor
+which it holds, in row-major order.  That is one box, or several for a *packed* shard, such as a
+rank's rows of both halves of a fused gate/up weight.  A file holds a run of a shard's elements.
+Any change of the number of ranks, or of the way that tensors are laid over them, is an intersection
+of boxes.  Nothing here touches memory.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import product
 from math import prod
+
+Skips = tuple[tuple[int, int, int], ...]
+"""What a packed shard leaves out, as sorted ``(dimension, index, count)``: before its own ``index``
+in that dimension, it skips ``count`` indices of the global tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +30,10 @@ class Box:
     def volume(self) -> int:
         """Number of elements; 1 for a scalar."""
         return prod(self.shape)
+
+    def parts(self) -> list[tuple[Box, Box]]:
+        """See :meth:`PackedBoxes.parts`; a box has one."""
+        return [(Box((0,) * len(self.shape), self.shape), self)]
 
     def intersection(self, other: Box) -> Box | None:
         """What both have in common; None when that is nothing, or the dimensions differ."""
@@ -86,17 +96,61 @@ class Box:
 
 
 @dataclass(frozen=True, slots=True)
+class PackedBoxes:
+    """The region of a packed shard, which has ``shape`` and whose first element is ``origin``."""
+
+    origin: tuple[int, ...]
+    shape: tuple[int, ...]
+    skips: Skips
+
+    @property
+    def volume(self) -> int:
+        """Number of elements."""
+        return prod(self.shape)
+
+    def parts(self) -> list[tuple[Box, Box]]:
+        """Each of its boxes twice: where it lies in the shard, and where in the global tensor."""
+        found = []
+        for ranges in product(*map(self._ranges, range(len(self.shape)))):
+            in_shard, in_tensor, shape = zip(*ranges, strict=True)
+            found.append((Box(in_shard, shape), Box(in_tensor, shape)))
+        return found
+
+    def _ranges(self, dim: int) -> Iterator[tuple[int, int, int]]:
+        """Each unbroken range of a dimension: its start in the shard and the tensor, its size."""
+        start = 0
+        offset = self.origin[dim]
+        for skip_dim, index, count in self.skips:
+            if skip_dim == dim:
+                yield start, start + offset, index - start
+                start = index
+                offset += count
+        yield start, start + offset, self.shape[dim] - start
+
+
+Region = Box | PackedBoxes
+
+
+@dataclass(frozen=True, slots=True)
 class Placement:
     """Where a rank's tensor lies in the job's.
 
     ``shape`` is the global one, ``origin`` where the rank's begins.  ``owner`` is empty for what
     is the same tensor on all ranks; otherwise it names the ranks (as ``Share.key`` does) whose
-    own it is: another rank's tensor of the same name is another one.
+    own it is: another rank's tensor of the same name is another one.  Only a packed shard has
+    ``skips``.
     """
 
     shape: tuple[int, ...]
     origin: tuple[int, ...]
     owner: str = ""
+    skips: Skips = ()
+
+    def region(self, local_shape: tuple[int, ...]) -> Region:
+        """The part of the global tensor that a shard of ``local_shape`` holds at this place."""
+        if self.skips:
+            return PackedBoxes(self.origin, local_shape, self.skips)
+        return Box(self.origin, local_shape)
 
     @staticmethod
     def whole(shape: tuple[int, ...], owner: str = "") -> Placement:
@@ -124,54 +178,101 @@ class Copy:
         return prod(self.shape)
 
 
-def copies(source: Box, start: int, stop: int, target: Box) -> list[Copy]:
+def copies(source: Region, start: int, stop: int, target: Region) -> list[Copy]:
     """What the elements ``[start, stop)`` of ``source`` give to ``target``; contiguous where it
-    can be, so that equal boxes need one copy in one dimension."""
+    can be, so that equal regions need one copy in one dimension."""
     if source == target:
         return [Copy((stop - start,), start, (1,), start, (1,))] if start < stop else []
+    source_shard = _from_zero(source)
+    target_shard = _from_zero(target)
     found = []
-    for run in source.runs(start, stop):
-        common = run.intersection(target)
-        if common is not None:
-            found.append(
-                _merged(
-                    common.shape,
-                    source.position(common.origin),
-                    source.strides(),
-                    target.position(common.origin),
-                    target.strides(),
+    for in_source, in_target in shared_boxes(source, target):
+        for run in source_shard.runs(start, stop):
+            common = run.intersection(in_source)
+            if common is not None:
+                found.append(
+                    _merged(
+                        common.shape,
+                        source_shard.position(common.origin),
+                        source_shard.strides(),
+                        target_shard.position(_moved(common, in_source, in_target).origin),
+                        target_shard.strides(),
+                    )
                 )
-            )
     return found
 
 
-def hull(source: Box, target: Box) -> tuple[int, int]:
+def hull(source: Region, target: Region) -> tuple[int, int]:
     """First element of ``source`` that ``target`` needs, and the one behind the last; (0, 0) if
     it needs none."""
     if source == target:
         return 0, source.volume
-    common = source.intersection(target)
-    if common is None:
+    needed = [in_source for in_source, _ in shared_boxes(source, target)]
+    if not needed:
         return 0, 0
-    last = tuple(at + size - 1 for at, size in zip(common.origin, common.shape, strict=True))
-    return source.position(common.origin), source.position(last) + 1
+    shard = _from_zero(source)
+    first = min(shard.position(box.origin) for box in needed)
+    last = max(shard.position(_last_element(box)) for box in needed)
+    return first, last + 1
+
+
+def shared_boxes(source: Region, target: Region) -> Iterator[tuple[Box, Box]]:
+    """Each box that both shards hold: where it lies in the first shard, and where in the second."""
+    target_parts = target.parts()
+    for in_source, source_box in source.parts():
+        for in_target, target_box in target_parts:
+            common = source_box.intersection(target_box)
+            if common is not None:
+                yield _moved(common, source_box, in_source), _moved(common, target_box, in_target)
+
+
+def received_boxes(sources: Iterable[Region], target: Region) -> list[Box]:
+    """The boxes that the shards ``sources`` give to ``target``, as they lie in that shard."""
+    return [in_target for source in sources for _, in_target in shared_boxes(source, target)]
+
+
+def covers(sources: Iterable[Region], target: Region) -> bool:
+    """Whether each element of ``target`` is in exactly one of the ``sources``."""
+    received = received_boxes(sources, target)
+    return sum(box.volume for box in received) == target.volume and disjoint(received)
+
+
+def boxes_of(regions: Iterable[Region]) -> list[Box]:
+    """All boxes of the regions, as they lie in the global tensor."""
+    return [box for region in regions for _, box in region.parts()]
 
 
 def disjoint(boxes: list[Box]) -> bool:
     """Whether no two of the boxes share an element."""
-    ordered = sorted((box for box in boxes if box.volume), key=lambda box: box.origin)
-    cut = [
-        dim
-        for dim in range(max((len(box.shape) for box in ordered), default=0))
-        if len({(box.origin[dim], box.shape[dim]) for box in ordered}) > 1
-    ]
-    if len(cut) == 1:  # the common case, and a long one: shards along one dimension
-        return all(
-            a.origin[cut[0]] + a.shape[cut[0]] <= b.origin[cut[0]] for a, b in pairwise(ordered)
-        )
-    return not any(
-        box.intersection(other) for number, box in enumerate(ordered) for other in ordered[:number]
-    )
+    boxes = [box for box in boxes if box.volume]
+    if len(boxes) < 2:
+        return True
+    if not boxes[0].shape:
+        return False
+    # A sweep along the dimension that is cut most often compares each box with only a few others.
+    dim = max(range(len(boxes[0].shape)), key=lambda dim: len({box.origin[dim] for box in boxes}))
+    reaching: list[Box] = []
+    for box in sorted(boxes, key=lambda box: box.origin[dim]):
+        reaching = [one for one in reaching if one.origin[dim] + one.shape[dim] > box.origin[dim]]
+        if any(map(box.intersection, reaching)):
+            return False
+        reaching.append(box)
+    return True
+
+
+def _from_zero(region: Region) -> Box:
+    """The whole shard, in its own indices."""
+    return Box((0,) * len(region.shape), region.shape)
+
+
+def _moved(box: Box, old: Box, new: Box) -> Box:
+    """Where ``box``, which lies in ``old``, is once that has moved to ``new``."""
+    starts = zip(box.origin, old.origin, new.origin, strict=True)
+    return Box(tuple(at - before + after for at, before, after in starts), box.shape)
+
+
+def _last_element(box: Box) -> tuple[int, ...]:
+    return tuple(at + size - 1 for at, size in zip(box.origin, box.shape, strict=True))
 
 
 def _merged(

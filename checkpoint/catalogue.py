@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from math import prod
 
-from ftrain.checkpoint.boxes import Box, disjoint
+from ftrain.checkpoint.boxes import Box, Region, boxes_of, disjoint
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.image_plan import Segment
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
@@ -34,22 +34,23 @@ class SavedTensor:
     @property
     def boxes(self) -> list[Box]:
         """The parts that ranks had it in, without those that are empty."""
-        return sorted({s.box for s in self.segments if s.box.volume}, key=lambda box: box.origin)
+        shards = {segment.box for segment in self.segments if segment.box.volume}
+        return sorted(boxes_of(shards), key=lambda box: box.origin)
 
     @property
     def missing_bytes(self) -> int:
         """How many of its bytes are in no file."""
         item = item_bytes(self.dtype)
         missing = 0
-        runs: dict[Box, list[tuple[int, int]]] = defaultdict(list)
+        runs: dict[Region, list[tuple[int, int]]] = defaultdict(list)
         for segment in self.segments:
             runs[segment.box].append((segment.start, segment.start + segment.nbytes))
-        for box in self.boxes:
+        for shard, spans in runs.items():
             end = 0
-            for start, stop in sorted(runs[box]):
+            for start, stop in sorted(spans):
                 missing += max(0, start - end)
                 end = max(end, stop)
-            missing += box.volume * item - end
+            missing += shard.volume * item - end
         if disjoint(self.boxes):
             missing += (prod(self.shape) - sum(box.volume for box in self.boxes)) * item
         return missing

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.boxes import Box, Placement
+from ftrain.checkpoint.boxes import Placement, Region
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.frozen_block import aligned_for_block
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
@@ -85,9 +85,9 @@ class StateTensor:
         return False
 
     @property
-    def box(self) -> Box:
+    def box(self) -> Region:
         """The part of the global tensor that ``tensor`` is."""
-        return Box(self.place.origin, self.shape)
+        return self.place.region(self.shape)
 
 
 class _WeakStateTensor(StateTensor):

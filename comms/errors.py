@@ -22,6 +22,7 @@
      │   ├─ FleetChangedError         an operation was undone because members came or went
      │   └─ FleetLeftError            this process belongs to the fleet no more
      ├─ StateError (ValueError)    2   training state can't be captured or does not fit
+     │   ├─ RestoreLimitError      2   it is this script's, but can't be loaded into this layout
      │   ├─ DivergedError          2   the local and the uploaded checkpoints are of two histories
      │   └─ RestoreError           1   a snapshot or checkpoint can't be restored
      ├─ RestoreCheckError          1   a live tensor does not hold what a restore wrote to it
@@ -161,6 +162,13 @@ class StateError(FtrainError, ValueError):
     """Training state that can't be captured, or does not fit what is restored."""
 
     exit_code = 2
+
+
+class RestoreLimitError(StateError):
+    """The saved state may well be this script's, but ftrain can't load it into this layout.
+
+    The work is not lost, so the message never suggests another model or a new run.
+    """
 
 
 class DivergedError(StateError):

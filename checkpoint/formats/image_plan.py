@@ -13,7 +13,7 @@ from typing import Annotated
 
 import msgspec
 
-from ftrain.checkpoint.boxes import Box, Placement
+from ftrain.checkpoint.boxes import Placement, Region, Skips
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.header import PAGE_BYTES, Layout
 from ftrain.comms.errors import StateError
@@ -22,7 +22,18 @@ from ftrain.comms.protocol.messages import Share
 ALIGNMENT_BYTES = 64
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 _Shape = Annotated[tuple[_Natural, ...], msgspec.Meta(max_length=64)]
-_SegmentRow = tuple[str, str, _Shape, str, _Natural, _Natural, tuple[_Shape, _Shape, str], _Natural]
+
+
+class _PlaceRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The fields of a ``Placement``."""
+
+    shape: _Shape
+    origin: _Shape
+    owner: str
+    skips: Skips = ()
+
+
+_SegmentRow = tuple[str, str, _Shape, str, _Natural, _Natural, _PlaceRow, _Natural]
 _ShareRow = tuple[str, _Natural, _Natural, _Natural]
 _SHARE_ROW = attrgetter("key", "node", "part", "parts")
 _index_decoder = msgspec.msgpack.Decoder(tuple[list[_SegmentRow], list[_ShareRow]])
@@ -42,9 +53,9 @@ class Segment:
     offset: int = 0  # in the data, a multiple of 64
 
     @property
-    def box(self) -> Box:
+    def box(self) -> Region:
         """The part of the global tensor that the rank's tensor is."""
-        return Box(self.place.origin, self.shape)
+        return self.place.region(self.shape)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +185,8 @@ def _is_possible(segment: Segment) -> bool:
         return False
     if not 0 <= start <= start + nbytes <= prod(shape) * item:
         return False
+    if place.skips:
+        return _is_possible_packed(shape, place)
     if place.shape == shape and not any(place.origin):  # the common case: all of the tensor
         return len(place.origin) == len(shape) and min(shape, default=0) >= 0
     return len(place.origin) == len(shape) == len(place.shape) and all(
@@ -182,13 +195,28 @@ def _is_possible(segment: Segment) -> bool:
     )
 
 
+def _is_possible_packed(shape: tuple[int, ...], place: Placement) -> bool:
+    if not len(place.origin) == len(shape) == len(place.shape):
+        return False
+    ends = [at + size for at, size in zip(place.origin, shape, strict=True)]
+    previous = (0, 0)
+    for dim, index, count in place.skips:
+        is_inside = 0 <= dim < len(shape) and 0 < index < shape[dim]
+        if not is_inside or count <= 0 or (dim, index) <= previous:
+            return False
+        previous = dim, index
+        ends[dim] += count
+    return all(end <= size for end, size in zip(ends, place.shape, strict=True))
+
+
 def _row(segment: Segment) -> _SegmentRow:
     place = segment.place
-    where = (place.shape, place.origin, place.owner)
+    where = _PlaceRow(place.shape, place.origin, place.owner, place.skips)
     what = (segment.name, segment.dtype, segment.shape, segment.share)
     return (*what, segment.start, segment.nbytes, where, segment.offset)
 
 
 def _segment(row: _SegmentRow) -> Segment:
     name, dtype, shape, share, start, nbytes, where, offset = row
-    return Segment(name, dtype, shape, share, start, nbytes, Placement(*where), offset)
+    place = Placement(where.shape, where.origin, where.owner, where.skips)
+    return Segment(name, dtype, shape, share, start, nbytes, place, offset)

@@ -23,7 +23,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.boxes import Placement, Skips
 from ftrain.checkpoint.formats.codecs import RAW
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import (
@@ -77,12 +77,13 @@ class SliceRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     owner: str = ""  # not empty: another rank's tensor of this name is another tensor
 
 
-class TensorRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TensorRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What of one tensor lies in the file."""
 
     dtype: str
     shape: _Shape  # of the whole tensor, over all ranks
     slices: list[SliceRow]
+    skips: Skips = ()  # of the rank's shard, if it is packed; they apply to all slices
 
 
 class Head(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -139,7 +140,7 @@ class Footer(Head, frozen=True, forbid_unknown_fields=True, kw_only=True):
                 current_key(row.share),
                 row.start,
                 row.nbytes,
-                Placement(tensor.shape, row.origin, current_key(row.owner)),
+                Placement(tensor.shape, row.origin, current_key(row.owner), tensor.skips),
                 row.at,
             )
             for name, tensor in self.tensors.items()
@@ -176,7 +177,7 @@ def footer_of(
     for s in plan.segments:
         row = tensors.get(s.name)
         if row is None:
-            row = tensors[s.name] = TensorRow(s.dtype, s.place.shape, [])
+            row = tensors[s.name] = TensorRow(s.dtype, s.place.shape, [], s.place.skips)
         place = (s.place.origin, s.shape, s.start, s.nbytes, s.offset)
         row.slices.append(SliceRow(*place, s.share, s.place.owner))
     return Footer(

@@ -14,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 
+from ftrain.checkpoint.boxes import boxes_of
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
@@ -98,7 +99,12 @@ def summarise(
         parts = [whole_part(*found) for found in segments_by_share(plan).items()]
     blocks: dict[tuple[str, Shape, Shape, Shape, int, int], list[str]] = defaultdict(list)
     for s in plan.segments:
-        if s.nbytes:
+        if s.nbytes and s.place.skips:
+            # A block only says where to look, so each box of a packed shard is listed whole.
+            for box in boxes_of([s.box]):
+                where = s.place.owner, s.place.shape, box.origin, box.shape, 0, box.volume
+                blocks[where].append(s.name)
+        elif s.nbytes:
             item, place = item_bytes(s.dtype), s.place
             span = s.start // item, (s.start + s.nbytes) // item
             blocks[place.owner, place.shape, place.origin, s.shape, *span].append(s.name)

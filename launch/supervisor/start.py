@@ -65,7 +65,7 @@ from ftrain.launch.common.object_store.prefix_lease import job_token, new_holder
 from ftrain.launch.common.object_store.remote_copies import STALL_S, copy_last
 from ftrain.launch.common.output.console import Console
 from ftrain.launch.common.output.formatting import count_text
-from ftrain.launch.common.run_files.earlier_run import changed_arguments
+from ftrain.launch.common.run_files.earlier_run import changed_arguments, changed_size
 from ftrain.launch.common.run_files.events import ErrorEvent, write_event
 from ftrain.launch.common.run_files.run_directory import (
     RunDirectory,
@@ -283,6 +283,7 @@ def _launch_job(
     if place.first:
         scheduled.raise_if_ended()  # it may have ended while this host waited for the bucket
         notes += changed_arguments(job)
+        notes += changed_size(job, world_size, directory.former_world_size)
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear_if_untrusted()
     notes += _handoff_notes(job.config, first=place.first)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import NoReturn, Protocol
 
@@ -43,6 +44,15 @@ before_rerun: list[Callable[[], None]] = []  # called before this process runs t
 def launcher() -> Launcher | None:
     """The launcher, in the process of a rank that it has started."""
     return _launcher[1] if _launcher[0] == os.getpid() else None
+
+
+def report_cannot_restart(text: str) -> None:
+    """Tell the user why a restore would be refused: through the launcher, if there is one."""
+    link = launcher()
+    if link is None:
+        sys.stderr.write(f"ftrain: {text}\n")
+    else:
+        link.report_cannot_restart(text)
 
 
 def set_launcher(link: Launcher | None) -> None:

@@ -3,6 +3,7 @@
 # ruff: noqa: F401
 import ftrain.runtime.extensions.checks.kept_by_name
 import ftrain.runtime.extensions.checks.restart.observer
+import ftrain.runtime.extensions.checks.restorable
 import ftrain.runtime.extensions.checks.step_trace
 import ftrain.runtime.extensions.checks.unsaved.check
 import ftrain.runtime.extensions.diagnosis.observer

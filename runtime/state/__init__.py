@@ -34,6 +34,7 @@ A restore on another number of ranks:
 
 - ``resize/``: moves the run's limits.
 - ``seeding/``: keeps ranks' random numbers equal or apart.
+- ``repartition/``: gives each pipeline stage its part of a run that had other stages.
 """
 
 from ftrain._compat import moved_names

@@ -31,10 +31,12 @@ import torch
 from ftrain.checkpoint.formats.codec import Deferred, Item, decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
+from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.loading.owner import Owner
 from ftrain.runtime.state.models.description import describe
+from ftrain.runtime.state.models.inner_tensors import InnerTensors
 from ftrain.runtime.state.models.modules import Modules, current_name, plain_name, same, values_in
 from ftrain.runtime.state.models.nested import (
     INLINE_BYTES_MAX,
@@ -70,6 +72,7 @@ from ftrain.runtime.state.tensors.sharding import (
 )
 from ftrain.runtime.state.tensors.tensor_parts import (
     is_wrapper,
+    parts_of,
     require_readable,
     shard_of,
     state_tensors,
@@ -119,6 +122,9 @@ class TrainingState:
     """
 
     owner = Owner()
+    # Whether the ranks may be a script's own pipeline stages, which a restore tells by the names of
+    # their parameters.  A framework's subclass knows its layout, and has its own rules.
+    finds_stages_by_names = True
 
     def __init__(
         self,
@@ -158,6 +164,7 @@ class TrainingState:
         self.rank = rank
         self.world_size = world_size
         self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
+        self.restores_same_model = False  # the saved run's set-up had made the same parameters
         self.defers_reading = False  # the newest small tree has values that packing it would read
         self.comparisons = 0  # how often this run has compared DDP's replicas
         self.unequal = Unequal.NOTHING  # what those comparisons found to differ
@@ -173,6 +180,7 @@ class TrainingState:
         self._groups = {name: len(o.param_groups) for name, o in self._with_inner().items()}
         self._parameters: list[torch.Tensor] = []  # once each; in an order that all ranks share
         self._descriptions = b""  # of the models, for exports; encoded
+        self.inner_tensors = InnerTensors()
         self._take_parameters()
         self._initial_shapes = encode_tree({n: m.initial_shapes for n, m in self._modules.items()})
         self.hyperparameters = Hyperparameters(self._with_inner(), self.objects)
@@ -265,6 +273,18 @@ class TrainingState:
         """All parameters, by their names in a snapshot."""
         return {self._names[id(parameter)]: parameter for parameter in self._parameters}
 
+    def aliases(self) -> dict[str, torch.Tensor]:
+        """Return the models' parameters by name, with a tied parameter under each of its names."""
+        return {
+            f"{name}/{plain_name(inner)}": parameter
+            for name, model in self.models.items()
+            for inner, parameter in model.named_parameters(remove_duplicate=False)
+        }
+
+    def parameter_owners(self) -> set[str]:
+        """The ``Placement.owner`` values of the parameters: the ranks that hold each together."""
+        return {self._holdings[id(parameter)].place.owner for parameter in self._parameters}
+
     def local_parameters(self) -> Iterator[tuple[torch.Tensor, StateTensor]]:
         """Yield each parameter together with a ``StateTensor`` for this rank's shard of it.
 
@@ -277,7 +297,8 @@ class TrainingState:
                 changes = Changes.IN_STEP
             name, holding = self._names[id(parameter)], self._holdings[id(parameter)]
             if is_wrapper(parameter):
-                for part in state_tensors(name, parameter, holding, changes):
+                parts = self._parts(parameter)
+                for part in state_tensors(name, parameter, holding, changes, parts):
                     yield parameter, part
             else:
                 local = self._local(parameter)
@@ -447,6 +468,7 @@ class TrainingState:
 
         read_flags = self.trainable.deferred_state if self._quick else self.trainable.state
         numbers = self._nested_numbers(layout) if layout.numbers else {}
+        inner = self._further_inner_tensors() if self.inner_tensors.parameters else {}
         with steps_prevented(self._optimizers.values()):
             extra = {
                 name: modules.extra_state(SMALL_BYTES_MAX // 2 // len(self._modules))
@@ -458,7 +480,8 @@ class TrainingState:
         return {
             "layout": layout.skeleton,
             "attached": {prefix: signature for prefix, (_, signature) in self._attached.items()},
-            "buffers": {name: modules.buffers() for name, modules in self._modules.items()},
+            "buffers": {name: self._buffers(name) for name in self._modules},
+            "inner": inner,
             "extra": taken("extra", extra),
             "initial_shapes": self._initial_shapes,
             "replicas": [self.comparisons, self.unequal.value],
@@ -566,6 +589,22 @@ class TrainingState:
         # A DiLoCo group that joins gets the small tree, and of all tensors only the weights.
         return SMALL_BYTES_MAX // 2 if self._attached else INLINE_BYTES_MAX
 
+    def _buffers(self, model: str) -> dict[str, Any]:
+        """Return a model's buffers.  A sharded one is a nested tensor, which has a place."""
+        modules = self._modules[model]
+        buffers: dict[str, Any] = modules.buffers()
+        # A DiLoCo group that joins gets the small tree, and no nested tensors.
+        if modules.has_sharded_buffers and not self._attached:
+            for path, buffer in modules.sharded_buffers().items():
+                (buffers[path],) = self._extraction.take([Root(f"{model}/{path}", buffer)])
+        return buffers
+
+    def _further_inner_tensors(self) -> dict[str, Any]:
+        """Return what training has added to the parameters of tensor subclasses."""
+        state = self.inner_tensors.state(quick=self._quick)
+        roots = [Root(f"inner:{name}", entry) for name, entry in state.items()]
+        return dict(zip(state, self._extraction.take(roots, self._inline_bytes("")), strict=True))
+
     def _overridden(self, layout: StateLayout) -> dict[str, Any]:
         """Return the entries that custom ``state_dict`` methods add, by model or optimizer name."""
         found = {name: entries for name, m in self._modules.items() if (entries := m.entries())}
@@ -667,7 +706,7 @@ class TrainingState:
             tuple(tensors),
             encode_tree(skeleton),
             bool(self._numbers(live)),
-            Places(self._watched(), list(self._optimizers.values())),
+            Places(self._watched(), list(self._optimizers.values()), self._parts),
             live,
             tuple(name for name, o in self._optimizers.items() if optimizer_overrides(o)),
             per_rank,
@@ -845,6 +884,12 @@ class TrainingState:
     def _local(self, parameter: torch.Tensor) -> torch.Tensor:
         return local_part(parameter)
 
+    def _parts(self, parameter: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
+        name = self._names.get(id(parameter))
+        if name is None:  # a framework's buffer of several parameters
+            return parts_of("a parameter", parameter)
+        return self.inner_tensors.parts(name, parameter)
+
     def _trained(self) -> set[int]:
         """Return the ids of the parameters that change only in a registered optimizer's step."""
         return set(_owned(self._optimizers.values()))
@@ -859,14 +904,6 @@ class TrainingState:
 
     # ---- details
 
-    def _aliases(self) -> dict[str, torch.Tensor]:
-        """Return the models' parameters by name, with a tied parameter under each of its names."""
-        return {
-            f"{name}/{plain_name(inner)}": parameter
-            for name, model in self.models.items()
-            for inner, parameter in model.named_parameters(remove_duplicate=False)
-        }
-
     def _load_modules(
         self,
         small: Mapping[str, Any],
@@ -878,7 +915,26 @@ class TrainingState:
             saved = small.get("extra", {}).get(name, {})
             extra = nested.insert(saved) if complete(saved) else modules.extra_state()
             unfilled = any(references_in(saved))
-            modules.load(name, small["buffers"][name], extra, shapes.get(name), unfilled=unfilled)
+            buffers = small["buffers"][name]
+            if dict in map(type, buffers.values()) and complete(buffers):
+                modules.place_sharded(buffers, nested.insert)
+            modules.load(
+                name,
+                buffers,
+                extra,
+                shapes.get(name),
+                unfilled=unfilled,
+                same_model=self.restores_same_model,
+            )
+        # Releases up to 0.6.0 have no such entry: see ``step/restore/released_layouts.py``.
+        if "inner" in small and complete(small["inner"]):
+            left_out = self.inner_tensors.load(small["inner"], nested.insert)
+            if left_out and self.rank == 0:
+                more = f", nor are {len(left_out) - 1} more" if len(left_out) > 1 else ""
+                show_once(
+                    f"the sharding has changed, so the inner tensor {left_out[0]} is not "
+                    f"restored{more}: training had added it to one shard"
+                )
 
     def _with_inner(self) -> dict[str, torch.optim.Optimizer]:
         """Return the registered optimizers and their inner optimizers, by name.
@@ -926,6 +982,7 @@ class TrainingState:
                 for index, parameter in enumerate(group["params"]):
                     self._keep(kept, parameter, f"{name}/{group_index}.{index}", None)
         self._parameters = list(kept.values())
+        self.inner_tensors.follow(kept)
 
     def _forget(self, known: set[int]) -> None:
         """Drop the names and holdings of all parameters whose ``id()`` is not in ``known``.
@@ -968,13 +1025,14 @@ class TrainingState:
             for group in optimizer.param_groups
         ]
         if mine != skeleton["groups"]:
+            self._refuse_new_parameters(name, skeleton["groups"])
             raise StateError(
                 f"{name} holds other parameters here than in the saved run: "
                 f"{_first_difference(mine, skeleton['groups'])}; use another run directory for "
                 "another model"
             )
         if skeleton.get("own", self._own_names(optimizer)) != self._own_names(optimizer):
-            raise StateError(
+            raise RestoreLimitError(
                 f"{name} is a {type(optimizer).__name__}, of which each rank keeps a part, and "
                 "this rank's was another one in the saved run: launch with as many ranks as then"
             )
@@ -991,6 +1049,18 @@ class TrainingState:
                     kept[parameter] = {
                         key: _materialise(place, parameter) for key, place in places.items()
                     }
+
+    def _refuse_new_parameters(self, name: str, saved_groups: Sequence[Sequence[str]]) -> None:
+        """Raise RestoreLimitError if training has created a parameter of the optimizer ``name``."""
+        if not self.restores_same_model:
+            return
+        known = self.named_parameters()
+        for parameter in chain.from_iterable(saved_groups):
+            if parameter not in known:
+                raise RestoreLimitError(
+                    f"{name} has state for {parameter}, which the saved run created after its "
+                    "Session, so a restore has no place for it: create it before the Session"
+                )
 
     def _own_names(self, optimizer: torch.optim.Optimizer) -> list[str]:
         """Return the sorted names of the parameters whose state a ZeRO optimizer has on this rank.

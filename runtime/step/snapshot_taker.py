@@ -256,6 +256,8 @@ class SnapshotTaker:
             tensors, small = run.describe(self._strategy.state())
         boundary = Boundary.now(run.step, tensors, small, collectives, self._strategy.connected)
         self.boundaries.describe(run.step, boundary)
+        for call in self._announcer.observers.state_described:
+            call()
         return boundary
 
     def _try_describing(self, collectives: int, *, substitute: bool = False) -> Boundary | None:

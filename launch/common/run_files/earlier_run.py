@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.job import JobSpec
+from ftrain.launch.common.output.formatting import count_text
 from ftrain.launch.common.validation.arguments import difference_text
 
 
@@ -25,6 +26,23 @@ def changed_arguments(job: JobSpec) -> list[str]:
         if changes and checkpoint.enabled and DurableStore(checkpoint.dir).survey().versions:
             return [f"the script's arguments differ from the last launch: {changes}"]
     return []
+
+
+def changed_size(job: JobSpec, world_size: int, former_world_size: int) -> list[str]:
+    """A note if the run was saved by another number of ranks than ``world_size``.
+
+    The last launch, with ``former_world_size`` ranks, may have been refused.  So it counts only if
+    the run's checkpoints are elsewhere, as with direct uploads.
+    """
+    saved_size = former_world_size
+    with suppress(OSError, ValueError):
+        versions = DurableStore(job.config.checkpoint.dir).survey().versions
+        if versions and versions[0].step:  # that of step 0 may have imported weights
+            saved_size = versions[0].world_size
+    if saved_size == world_size:
+        return []
+    ranks = count_text(saved_size, "rank")
+    return [f"{job.run_dir} was saved by {ranks}: resharding to {world_size}"]
 
 
 def new_run_advice(job: JobSpec) -> str:

@@ -227,10 +227,13 @@ class SummaryEvent(TextEvent, frozen=True, kw_only=True, tag="summary"):
     data: SummaryData
 
 
-class EndData(Struct, frozen=True):
+class EndData(Struct, frozen=True, omit_defaults=True):
     """Payload of :class:`EndEvent`."""
 
     exit_code: int
+    saved_step: int | None = None
+    by_user: bool = False
+    repeats: bool = False
 
 
 class EndEvent(TextEvent, frozen=True, kw_only=True, tag="end"):

@@ -43,6 +43,7 @@ class RunDirectory:
         self.path = path
         self.record = record
         self.notes = notes  # what the user should know, one line each
+        self.former_world_size = record.world_size  # the last launch's
         self._lock_fds = [lock_fd]
         self._note_missing_lock(path, lock_fd)
 
@@ -136,7 +137,10 @@ def open_run_directory(
         if isinstance(error, RunDirectoryError):
             raise
         raise unusable(path, error) from None
-    return RunDirectory(path, record, notes, lock_fd)
+    directory = RunDirectory(path, record, notes, lock_fd)
+    if found is not None:
+        directory.former_world_size = found.world_size
+    return directory
 
 
 def group_directories(path: Path) -> list[Path]:
@@ -266,9 +270,6 @@ def _settle(
         notes.append(f"--rdzv-id {rdzv_id} resumes run '{found.run_id}' in {path}")
     if found.digest != script.digest:
         notes.append(f"{script.name} was edited since the last launch in {path}")
-    if found.world_size != world_size:
-        ranks = count_text(found.world_size, "rank")
-        notes.append(f"{path} was saved by {ranks}: resharding to {world_size}")
     record = replace(found, script=script.path, digest=script.digest, world_size=world_size)
     return record, tuple(notes)
 

@@ -399,9 +399,10 @@ NAN_ORIGIN = _optional(
 )
 RESTART_CHECK = _optional(
     "restart_check",
-    "restarts are unchecked",
+    "restarts are unchecked, and state that can't be restored is found only at a restart",
     "Reads batches, losses, state, and the script's values and source, to compare them. Until the "
-    "first update after a restart, a descriptor in its class shows if a lost attribute is read",
+    "first update after a restart, a descriptor in its class shows if a lost attribute is read. "
+    "Compares the ranks' shards once through the process group's store",
 )
 UNSAVED_VALUES = _optional(
     "unsaved_values",

@@ -29,6 +29,7 @@ from ftrain.comms.errors import (
     NewStartError,
     PeerLostError,
     RestoreError,
+    RestoreLimitError,
     StateError,
 )
 from ftrain.comms.protocol.messages import StartRequest
@@ -291,7 +292,7 @@ class Experiment(Owner):
             return str(error)
         if choice.why_new and choice.next_number:
             self._start_again(StartRequest(choice.next_number, choice.why_new))
-        if self._has_refused:
+        if self._has_refused or isinstance(error, RestoreLimitError):
             return str(error)
         how = messages.new_run(self.environment, in_full=True)
         return f"{error}. To start a new run from step 0, {how}"

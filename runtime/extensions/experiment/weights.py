@@ -162,7 +162,7 @@ def _digests(tensors: list[StateTensor], unread: Collection[int]) -> list[tuple[
     return [
         (
             _hash(f"{one.name} {one.place.shape}".encode()),
-            _hash(f"{one.place.origin} {one.shape}".encode()),
+            _hash(f"{one.place.origin} {one.shape}{one.place.skips or ''}".encode()),
             _hash(sample.of(slice(index, index + 1))),
             _hash(sample.of(slice(count + index, count + index + 1))),
         )
@@ -173,6 +173,8 @@ def _digests(tensors: list[StateTensor], unread: Collection[int]) -> list[tuple[
 def _head(one: StateTensor, local: torch.Tensor) -> torch.Tensor:
     count = min((_HEAD_ELEMENTS, *one.place.shape[-1:]))
     if any(one.place.origin) or not (local.dim() and local.numel()) or local.shape[-1] < count:
+        return torch.empty(0, device="cpu")
+    if any(dim == local.dim() - 1 and index < count for dim, index, _ in one.place.skips):
         return torch.empty(0, device="cpu")
     return local.as_strided((count,), local.stride()[-1:])
 

@@ -18,14 +18,16 @@ from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.catalog import RESIZE_WARNING
 from ftrain.runtime.state.optimizers.replication import per_rank_entries
+from ftrain.runtime.state.repartition.stages import owners_of
 from ftrain.runtime.state.stages import stage_of
+from ftrain.runtime.state.tensors.sharding import is_dtensor, ranks_of
+from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.values.digests import start_digest
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 
 _UPDATES = 2  # before the comparison: the first one may have a learning rate of 0
-_TOPOLOGY = "the model"
 
 
 class ResizeObserver(StepObserver):
@@ -64,17 +66,32 @@ class ResizeObserver(StepObserver):
                 own = {name: str(result()) for name, (_, result) in digests.items()}
                 for path, entry in per_rank_entries(small):
                     own[f"{path}@"] = xxhash.xxh3_64_hexdigest(repr(entry).encode())
-                self._compare({_TOPOLOGY: training.topology(), **own})
+                self._compare(own)
 
     def _compare(self, own: Mapping[str, str]) -> None:
-        """Compare digests with the first rank to arrive; the first rank that differs warns."""
+        """Compare digests with the stage's first rank to arrive; the first that differs warns."""
         group: Any = dist.group.WORLD
+        stage = _stage_name(self._run.training)
         store, key = group.get_group_store(), f"ftrain/resize/{self._generation.backend.epoch}"
         with suppress(RuntimeError):  # the store is gone, which ends the generation
-            first = msgspec.json.decode(store.compare_set(key, "", msgspec.json.encode(own)))
+            first = msgspec.json.decode(
+                store.compare_set(f"{key}/{stage}", "", msgspec.json.encode(own))
+            )
             differing = next((name for name in own if first.get(name, own[name]) != own[name]), "")
             if differing and store.add(f"{key}/warned", 1) == 1:
                 note(_warning(f"{differing.rpartition('@')[0] or differing} differs between ranks"))
+
+
+def _stage_name(training: TrainingState) -> str:
+    """Equal on the ranks that a resize takes for replicas of one of a script's own stages."""
+    owners = owners_of(training)
+    if "" in owners or not owners:
+        return training.topology()
+    widest = max(sorted(owners), key=lambda owner: len(ranks_of(owner)))
+    # Ranks with plain parameters and no DDP may be replicas, so they have to be equal.
+    is_sharded = any(map(is_dtensor, training.named_parameters().values()))
+    is_stage = is_sharded or len(ranks_of(widest)) > 1
+    return f"{training.topology()}/{widest if is_stage else ''}"
 
 
 @observer(Order.STATE + 4, RESIZE_WARNING)

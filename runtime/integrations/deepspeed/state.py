@@ -67,6 +67,8 @@ class EngineState(TrainingState):
     An optimizer may be DeepSpeed's wrapper or the one that it wraps.
     """
 
+    finds_stages_by_names = False
+
     def __init__(
         self,
         models: Mapping[str, torch.nn.Module],
@@ -227,7 +229,7 @@ class EngineState(TrainingState):
         self, tensors: Sequence[StateTensor], fill: Callable[[Sequence[StateTensor]], None]
     ) -> None:
         """See :meth:`TrainingState.fill_parameters`; the master weights follow the parameters."""
-        shapes = {name: self._shape(p) for name, p in self._aliases().items()}
+        shapes = {name: self._shape(p) for name, p in self.aliases().items()}
         boxes = [_as_boxes(one, shapes.get(one.name, one.place.shape)) for one in tensors]
         for parts in zip_longest(*boxes):  # one call fills one box of each tensor
             fill([part for part in parts if part is not None])

@@ -26,6 +26,7 @@ from ftrain.runtime.integrations.interop.whole import WholeVersion
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.models.modules import current_name
 from ftrain.runtime.state.models.nested import exported
+from ftrain.runtime.state.repartition.names import family
 from ftrain.runtime.state.tensors.sharding import PartPlace, ranks_of
 from ftrain.runtime.step.restore.released_names import renamed_state
 
@@ -84,8 +85,12 @@ def model_items(version: WholeVersion, model: str = "") -> list[Item]:
     small = version.small(0)
     if DCP in small:
         return _saved_by_dcp(version, tensors_only=True)
-    chosen = _choose(_models(version), model)
-    described = description_of(version, chosen)
+    return [item for part in _choose(version, model) for item in _items_of(version, part)]
+
+
+def _items_of(version: WholeVersion, chosen: str) -> list[Item]:
+    """The items of one registered model, or of one of a list of pipeline stages."""
+    described = _description(version, [chosen])
     if refused := described.get("refused"):
         raise UsageError(
             f"{chosen} can't be exported, because {refused['reason']}: save it from the script, "
@@ -95,11 +100,14 @@ def model_items(version: WholeVersion, model: str = "") -> list[Item]:
         found = whole_tensors(_model_parts(version, chosen))
         return [Item((name,), unflattened=shape, parts=parts) for name, shape, parts in found]
     items: dict[str, Item] = {}
-    for tensor in version.tensors:
-        if tensor.name.startswith(f"{chosen}/"):
-            name = current_name(tensor.label).removeprefix(f"{chosen}/")
-            items[name] = Item((name,), tensor, unflattened=described["shapes"].get(name))
-    items |= {name: Item((name,), value=one) for name, one in _buffers(version, chosen).items()}
+    tensors = [tensor for tensor in version.tensors if tensor.name.startswith(f"{chosen}/")]
+    if _has_stages(version):  # two stages may have a tied weight, and a stage may have replicas
+        tensors = list(_merge_equal(version, f"{chosen}/"))
+    for tensor in tensors:
+        name = current_name(tensor.label).removeprefix(f"{chosen}/")
+        items[name] = Item((name,), tensor, unflattened=described["shapes"].get(name))
+    buffers = _buffers(version, chosen, tensors)
+    items |= {name: Item((name,), value=one) for name, one in buffers.items()}
     for name, first in described["tied"].items():
         if first in items and name not in items:
             items[name] = replace(items[first], path=(name,), tied_to=first)
@@ -108,11 +116,14 @@ def model_items(version: WholeVersion, model: str = "") -> list[Item]:
 
 def description_of(version: WholeVersion, model: str = "") -> dict[str, Any]:
     """What the ranks recorded about a model (description.py); raises as :func:`model_items`."""
+    return _description(version, [] if DCP in version.small(0) else _choose(version, model))
+
+
+def _description(version: WholeVersion, parts: Sequence[str]) -> dict[str, Any]:
     merged: dict[str, Any] = {"tied": {}, "shapes": {}, "pretrained": {}}
-    if DCP not in version.small(0):
-        chosen = _choose(_models(version), model)
+    for part in parts:
         for encoded in dict.fromkeys(state.get("descriptions") for state in _states(version)):
-            for key, values in (decode_tree(encoded).get(chosen, {}) if encoded else {}).items():
+            for key, values in (decode_tree(encoded).get(part, {}) if encoded else {}).items():
                 merged[key] = values | merged.get(key, {})
     return merged
 
@@ -127,7 +138,7 @@ def all_items(version: WholeVersion) -> list[Item]:
     main = "model" if "model" in models else models[0]
     items: list[Item] = []
     for model in models:
-        items += [replace(item, path=(model, *item.path)) for item in model_items(version, model)]
+        items += [replace(item, path=(model, *item.path)) for item in _items_of(version, model)]
     shapes = {"/".join(map(str, item.path)): item.shape for item in items}
     names = _Names(version, models, main)
     partitioned: set[str] = set()
@@ -160,7 +171,7 @@ class _Names:
                 for key, whole, origin, start, shape in parts
             ]
             for model in models
-            for name, parts in description_of(version, model).get("parts", {}).items()
+            for name, parts in _description(version, [model]).get("parts", {}).items()
         }
 
     def whole(self, *saved: str) -> list[str]:
@@ -321,10 +332,12 @@ def _models(version: WholeVersion) -> list[str]:
     return list(dict.fromkeys(name for state in _states(version) for name in state["buffers"]))
 
 
-def _buffers(version: WholeVersion, model: str) -> dict[str, torch.Tensor]:
+def _buffers(
+    version: WholeVersion, model: str, tensors: Iterable[SavedTensor]
+) -> dict[str, torch.Tensor]:
     """The model's buffers, each from the first rank that has one of this name.
 
-    Where ranks have their own parameters under one name, that module's buffers get the same
+    Where ranks have their own ``tensors`` under one name, that module's buffers get the same
     ``@ranks`` suffix.  An imported version has its buffers among the tensors.
     """
     suffixes = {
@@ -332,7 +345,7 @@ def _buffers(version: WholeVersion, model: str) -> dict[str, torch.Tensor]:
             current_name(tensor.name).removeprefix(f"{model}/").rpartition(".")[0],
             rank,
         ): f"@{tensor.owner}"
-        for tensor in version.tensors
+        for tensor in tensors
         if tensor.owner and tensor.label != tensor.name
         for rank in ranks_of(tensor.owner)
     }
@@ -340,15 +353,30 @@ def _buffers(version: WholeVersion, model: str) -> dict[str, torch.Tensor]:
     for file, state in zip(version.files, _states(version), strict=False):
         rank = file.identity.rank
         for name, buffer in state["buffers"].get(model, {}).items():
-            found.setdefault(name + suffixes.get((name.rpartition(".")[0], rank), ""), buffer)
+            if isinstance(buffer, torch.Tensor):  # a sharded one is among the tensors
+                found.setdefault(name + suffixes.get((name.rpartition(".")[0], rank), ""), buffer)
     return found
 
 
-def _choose(models: list[str], wanted: str) -> str:
+def _has_stages(version: WholeVersion) -> bool:
+    """Whether the ranks held different parts of the model."""
+    return len({file.identity.topology for file in version.files}) > 1
+
+
+def _choose(version: WholeVersion, wanted: str) -> list[str]:
+    """The saved model to export, or the list of pipeline stages that make it up."""
+    models = _models(version)
+    parts = [model for model in models if family(model) == (wanted or "model")]
+    if len(parts) > 1 and _has_stages(version):
+        names = {tensor.name for tensor in version.tensors}
+        of_parts = [name.partition("/")[2] for name in names if name.partition("/")[0] in parts]
+        # A list may also hold models of their own, such as a policy and its reference.
+        if len(set(of_parts)) == len(of_parts):
+            return parts
     if wanted and wanted not in models:
         raise UsageError(f"the checkpoint holds no model {wanted!r}: choose one of {models}")
     if wanted or "model" in models or len(models) == 1:
-        return wanted or ("model" if "model" in models else models[0])
+        return [wanted or ("model" if "model" in models else models[0])]
     raise UsageError(f"the checkpoint holds the models {models}: choose one with --model")
 
 

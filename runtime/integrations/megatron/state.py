@@ -40,6 +40,8 @@ from ftrain.runtime.state.training_state import StateLayout, TrainingState
 class MegatronState(TrainingState):
     """Adds the optimizers' slices, the loss scale and the RNG tracker, in Megatron's layout."""
 
+    finds_stages_by_names = False
+
     def __init__(
         self,
         models: Mapping[str, torch.nn.Module],

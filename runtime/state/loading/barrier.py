@@ -23,6 +23,7 @@ _TIMEOUT_S_MAX = 7 * 24 * 3600.0  # a store's timeout overflows after 24 days
 class Point(Enum):
     """Where a slow part of a restore ends, and collectives may follow."""
 
+    COMPARED = auto()  # each rank knows whether it has the part of the model that it had
     OPENED = auto()  # a rebuild is over; the script's load_state_dict methods follow
     FILLED = auto()  # the tensors are read; the methods that need them follow
     TRIED = auto()  # ranks that choose their own checkpoint vote on it
@@ -58,6 +59,28 @@ class RestoreBarrier:
         """Return when all ranks have reached ``point``, or there is no use in waiting."""
         if self._store is not None:
             self._wait(point.name)
+
+    def has_any_changed(self, changed: bool) -> bool:
+        """Whether any rank's part of the model has ``changed``.  All ranks ask, once in a restore.
+
+        If so, they go on to :meth:`distribute`, so this raises RestoreError if a rank is missing.
+        """
+        if self._store is None:
+            return changed
+        key = self._key("changed")
+        with suppress(RuntimeError):
+            if changed:
+                self._store.set(key, "1")
+            self.wait(Point.COMPARED)
+            changed = self._store.check([key])
+            if changed and self._store.add(self._key("COMPARED/count"), 0) >= self._ranks:
+                return True
+        if changed:
+            raise RestoreError(
+                "the ranks could not compare their parts of the model, because one of them has "
+                "failed or is stuck: see the other ranks' logs"
+            )
+        return False
 
     def exchange(self, value: bytes) -> list[bytes]:
         """The ``value`` of each rank, in any order.  Raises RestoreError if a rank is missing."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 
-from ftrain.checkpoint.boxes import Box, Copy, copies, disjoint, hull
+from ftrain.checkpoint.boxes import Copy, Region, copies, covers, hull, received_boxes
 from ftrain.checkpoint.device import pinned_bytes
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.dtypes import item_bytes
@@ -45,12 +45,12 @@ class Target:
 
     tensor: StateTensor
     item: int
-    gaps: dict[Box, list[Span]] = field(default_factory=dict)
-    broken: dict[Box, list[Span]] = field(default_factory=dict)  # found damaged somewhere
+    gaps: dict[Region, list[Span]] = field(default_factory=dict)
+    broken: dict[Region, list[Span]] = field(default_factory=dict)  # found damaged somewhere
     written: list[tuple[Copy, bytes]] = field(default_factory=list)  # digests, for readback.py
     overlaps: bool = False  # another target's memory, so a file is not read straight into it
     live: torch.Tensor = field(init=False)  # contiguous; the tensor itself wherever that is
-    box: Box = field(init=False)  # the part of the global tensor that is wanted
+    box: Region = field(init=False)  # the part of the global tensor that is wanted
     memory: memoryview | None = field(init=False)  # of ``live``; None: on a device
 
     def __post_init__(self) -> None:
@@ -75,13 +75,12 @@ class Target:
     @property
     def covered(self) -> bool:
         """Whether the shards met so far make up all of it."""
-        parts = [common for box in self.gaps if (common := box.intersection(self.box))]
-        return sum(part.volume for part in parts) == self.box.volume and disjoint(parts)
+        return covers(self.gaps, self.box)
 
     @property
     def missing_bytes(self) -> int:
         """The bytes that are missing: gaps in the known shards, and what no such shard covers."""
-        known = sum(common.volume for box in self.gaps if (common := box.intersection(self.box)))
+        known = sum(box.volume for box in received_boxes(self.gaps, self.box))
         gaps = sum(stop - start for spans in self.gaps.values() for start, stop in spans)
         return (self.box.volume - known) * self.item + gaps
 
@@ -90,7 +89,7 @@ class Target:
         span = (piece.start, piece.start + piece.nbytes)
         return bool(_common(self._gaps_in(piece.segment.box), span))
 
-    def _gaps_in(self, box: Box) -> list[Span]:
+    def _gaps_in(self, box: Region) -> list[Span]:
         gaps = self.gaps.get(box)
         if gaps is None:
             first, last = hull(box, self.box)
@@ -108,16 +107,16 @@ class Target:
         self.gaps[box] = _without(gaps, wanted)
         return _common(gaps, wanted)
 
-    def give_back(self, box: Box, span: Span) -> None:
+    def give_back(self, box: Region, span: Span) -> None:
         """Mark a claimed span as damaged, and as missing again."""
         self.gaps[box].append(span)
         self.broken.setdefault(box, []).append(span)
 
-    def was_broken(self, box: Box, span: Span) -> bool:
+    def was_broken(self, box: Region, span: Span) -> bool:
         """Whether some of these bytes were damaged somewhere else."""
         return bool(self.broken) and bool(_common(self.broken.get(box, ()), span))
 
-    def copies(self, box: Box, span: Span) -> list[Copy]:
+    def copies(self, box: Region, span: Span) -> list[Copy]:
         """The strided copies that bring the bytes ``span`` of a shard into this tensor."""
         return copies(box, span[0] // self.item, span[1] // self.item, self.box)
 

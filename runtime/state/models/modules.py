@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import is_, methodcaller
 from typing import Any
@@ -24,6 +24,7 @@ from ftrain.runtime.state.tensors.sharding import is_dtensor, local_part
 
 _WRAPPERS = frozenset({"module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
 _WRAPPERS |= {"_forward_module", "_original_module"}  # Lightning Fabric's
+_SAME_MODEL = "give it the saved shape, or if it follows the ranks, launch with the saved layout"
 
 
 def plain_name(name: str) -> str:
@@ -49,14 +50,14 @@ def values_in(mappings: Iterable[Mapping[Any, Any]]) -> list[Any]:
 
 
 def buffers_of(
-    modules: Iterable[tuple[str, torch.nn.Module]],
+    modules: Iterable[tuple[str, torch.nn.Module]], *, local: bool = True
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """The persistent buffers of modules, under plain names."""
+    """The persistent buffers of modules, under plain names.  ``local``: a DTensor's shard."""
     for prefix, module in modules:
         for name, buffer in module.named_buffers(recurse=False):
             if name not in module._non_persistent_buffers_set:
                 path = f"{prefix}.{name}" if prefix else name
-                yield plain_name(path), local_part(buffer)
+                yield plain_name(path), local_part(buffer) if local else buffer
 
 
 class Modules:
@@ -64,6 +65,7 @@ class Modules:
 
     def __init__(self, model: torch.nn.Module) -> None:
         self.sharded = any(map(is_dtensor, model.parameters())) or bool(fsdp1_units([model]))
+        self.has_sharded_buffers = False
         self._model = model
         self._children: list[Mapping[str, Any]] = []  # of each module, by name
         self._kept: list[Mapping[str, Any]] = []  # the buffers of each
@@ -93,6 +95,7 @@ class Modules:
         self._holders = [(path, module) for path, module in named if module._buffers]
         self._special = [(path, module) for path, module in named if has_extra_state(module)]
         self._overriding = [(path, module) for path, module in named if module_overrides(module)]
+        self.has_sharded_buffers = bool(self.sharded_buffers())
         names = Counter(name for name, _ in buffers_of(self._holders))
         if twins := [name for name, count in names.items() if count > 1]:
             raise SessionError(
@@ -104,6 +107,23 @@ class Modules:
     def buffers(self) -> dict[str, torch.Tensor]:
         """The persistent buffers as they are, under plain names."""
         return dict(buffers_of(self._holders))
+
+    def sharded_buffers(self) -> dict[str, torch.Tensor]:
+        """The persistent buffers that are DTensors of which a rank has only a shard."""
+        buffers = buffers_of(self._holders, local=False)
+        return {path: buffer for path, buffer in buffers if _is_sharded(buffer)}
+
+    def place_sharded(self, saved: Mapping[str, Any], insert: Callable[[Any, Any], Any]) -> None:
+        """Prepare the buffers for which ``saved`` has a reference, because they were sharded.
+
+        ``insert(reference, live)`` returns the tensor that the caller will fill.
+        """
+        named = list(self._model.named_modules())
+        live = dict(buffers_of(named, local=False))
+        for path, reference in saved.items():
+            holder = None if isinstance(reference, torch.Tensor) else _holder_of(named, path)
+            if holder is not None:
+                holder._buffers[path.rpartition(".")[2]] = insert(reference, live.get(path))
 
     def extra_state(self, deferred_bytes_max: int = 0) -> dict[str, Any]:
         """What modules keep besides (``get_extra_state``), by their plain paths.
@@ -133,23 +153,27 @@ class Modules:
     def load(
         self,
         name: str,
-        buffers: Mapping[str, torch.Tensor],
+        buffers: Mapping[str, Any],
         extra: Mapping[str, Any],
         initial_shapes: Mapping[str, tuple[int, ...]] | None,
         *,
         unfilled: bool = False,
+        same_model: bool = False,
     ) -> None:
         """Load buffers and extra state into the model called ``name``.
 
         A buffer takes its saved shape if the saved run began with the same shape as this script
         (``initial_shapes``; None: unknown).  Raises ``StateError`` for what does not fit.
         ``unfilled``: tensors in ``extra`` have no values yet, so :meth:`finish_load` sets it.
+        ``same_model``: the saved run had the same parameters, which the error message considers.
         """
         named = list(self._model.named_modules())
         mine = dict(buffers_of(named))
         copied: list[tuple[str, torch.Tensor, torch.Tensor]] = []
         for path in sorted(mine.keys() | buffers.keys()):
             live, saved = mine.get(path), buffers.get(path)
+            if isinstance(saved, dict) and live is not None:  # see place_sharded()
+                continue
             same_start = initial_shapes is not None and (
                 initial_shapes.get(path) == self.initial_shapes.get(path)
             )
@@ -160,9 +184,10 @@ class Modules:
                     )
             elif live.shape != saved.shape:
                 if not (same_start and _replace_buffer(named, path, saved)):
+                    advice = _SAME_MODEL if same_model else "another model's run directory?"
                     raise StateError(
                         f"{name}'s buffer {path!r} is {tuple(live.shape)} here and "
-                        f"{tuple(saved.shape)} in the saved run: another model's run directory?"
+                        f"{tuple(saved.shape)} in the saved run: {advice}"
                     )
             elif _can_copy(live, saved) or not _replace_buffer(named, path, saved):
                 live.copy_(saved)
@@ -197,15 +222,29 @@ def _can_copy(live: torch.Tensor, saved: torch.Tensor) -> bool:
     return dense and live.dtype is saved.dtype and 0 not in live.stride()
 
 
+def _is_sharded(buffer: torch.Tensor) -> bool:
+    if not is_dtensor(buffer) or any(placement.is_partial() for placement in buffer.placements):
+        return False
+    return not all(placement.is_replicate() for placement in buffer.placements)
+
+
+def _holder_of(named: Sequence[tuple[str, torch.nn.Module]], path: str) -> torch.nn.Module | None:
+    """The module that has the buffer at ``path``, or that would have it."""
+    parent, _, name = path.rpartition(".")
+    modules = [module for at, module in named if plain_path(at) == parent]  # wrappers come first
+    if not modules:
+        return None
+    return next((module for module in modules if name in module._buffers), modules[-1])
+
+
 def _replace_buffer(
     named: Sequence[tuple[str, torch.nn.Module]], path: str, saved: torch.Tensor | None
 ) -> bool:
     """Make ``saved`` the buffer at ``path``; False if it is sharded or its module is missing."""
-    parent, _, name = path.rpartition(".")
-    modules = [module for at, module in named if plain_path(at) == parent]  # wrappers come first
-    if not modules:
+    name = path.rpartition(".")[2]
+    module = _holder_of(named, path)
+    if module is None:
         return False
-    module = next((module for module in modules if name in module._buffers), modules[-1])
     live = module._buffers.get(name)
     if live is None or saved is None:
         vars(module).pop(name, None)  # a placeholder would hide the buffer

@@ -22,7 +22,7 @@ import torch
 from ftrain.checkpoint.formats.codec import DEPTH_MAX, Deferred, Named, is_plain
 from ftrain.checkpoint.formats.value_types import attributes_of, defined_class, set_attributes
 from ftrain.checkpoint.tensors import Changes, StateTensor, weakened
-from ftrain.comms.errors import StateError
+from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.state.optimizers.replication import own_holding
 from ftrain.runtime.state.tensors.sharding import Holding, dtensor_holding, is_dtensor
 from ftrain.runtime.state.tensors.tensor_parts import (
@@ -293,7 +293,7 @@ class Insertion:
     def _tensor(self, name: str, saved: Mapping[str, Any], live: Any) -> torch.Tensor:
         like, resized = saved["like"], saved["ranks"] != self._world_size
         if resized and any(kind == "Partial" for kind, _ in like.get("placements", ())):
-            raise StateError(
+            raise RestoreLimitError(
                 f"{name} is a DTensor of partial sums, which can't be redistributed: launch with "
                 f"{saved['ranks']} ranks, as it was saved"
             )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Reversible, Sequence
+from collections.abc import Callable, Iterable, Mapping, Reversible, Sequence
 from itertools import chain, compress
 from typing import Any
 
@@ -15,6 +15,7 @@ from ftrain.runtime.state.tensors.sharding import is_dtensor
 from ftrain.runtime.state.tensors.tensor_parts import is_wrapper, parts_of, shard_of
 
 _PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
+_Parts = Callable[[torch.Tensor], Iterable[tuple[str, torch.Tensor]]]
 
 
 class Places:
@@ -26,11 +27,17 @@ class Places:
 
     It keeps no tensor alive.  A new tensor may get the ``id()`` and the address of one that was
     freed, so the caller also has to know that the old memory is still allocated.
+
+    ``parts`` gives the plain tensors that a snapshot copies of a parameter of a tensor subclass.
     """
 
     def __init__(
-        self, parameters: Sequence[torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
+        self,
+        parameters: Sequence[torch.Tensor],
+        optimizers: Sequence[torch.optim.Optimizer],
+        parts: _Parts = lambda parameter: parts_of("a parameter", parameter),
     ) -> None:
+        self._parts = parts
         self._optimizers = optimizers
         self._objects, tensors = self._found(parameters)
         self._plain = [not (is_dtensor(t) or is_wrapper(t)) and is_plain(t) for t in tensors]
@@ -82,7 +89,7 @@ class Places:
 
     def _addresses(self, tensors: list[torch.Tensor]) -> list[int]:
         wrapped = compress(tensors, self._wrapped)
-        inner = [part.data_ptr() for one in wrapped for _, part in parts_of("a parameter", one)]
+        inner = [part.data_ptr() for one in wrapped for _, part in self._parts(one)]
         shards = map(shard_of, compress(tensors, self._sharded))
         plain = chain(compress(tensors, self._plain), shards)
         return [*map(torch.Tensor.data_ptr, plain), *inner]

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.comms.errors import StateError
+from ftrain.comms.errors import RestoreLimitError
 from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.optimizers.overrides import inner_optimizers
 from ftrain.runtime.state.tensors.sharding import (
@@ -120,17 +120,19 @@ def own_holding(like: torch.Tensor, rank: int, world_size: int) -> Holding:
     return Holding(key_of([rank]), replace(holding.place, owner=replica))
 
 
-def require_same_state(states: Sequence[Mapping[str, Any]]) -> None:
+def require_same_state(states: Sequence[Mapping[str, Any]], ranks: int = 0) -> None:
     """Before a resize: raise StateError unless the saved ranks' per-rank optimizers have the same
     entries for each parameter.  The restore compares the tensors that are not in these ``states``.
+
+    ``ranks``: the saved run's number of ranks, if ``states`` are those of only some.
     """
     first: dict[str, tuple[list[str], bytes]] = {}
     for state in states:
         for path, found in per_rank_entries(state):
             if first.setdefault(path, found) != found:
-                raise StateError(
+                raise RestoreLimitError(
                     f"{path} is each rank's own in the saved run, and the ranks' differ: "
-                    f"launch with {len(states)} ranks, as it was saved"
+                    f"launch with {ranks or len(states)} ranks, as it was saved"
                 )
 
 

@@ -16,7 +16,7 @@ import torch
 from torch.nn import Module
 
 from ftrain.checkpoint.formats.codec import Deferred
-from ftrain.comms.errors import StateError
+from ftrain.comms.errors import RestoreLimitError
 from ftrain.runtime.base import rank_process
 
 _PACKAGE = "transformer_engine"
@@ -91,10 +91,7 @@ def _warn(obstacle: str) -> None:
         "this job can't restart after a failure or a stop, because of its FP8 state: "
         f"{obstacle}. Or use a recipe without delayed scaling. Its checkpoints are complete"
     )
-    if (launcher := rank_process.launcher()) is None:
-        sys.stderr.write(f"ftrain: {text}\n")
-    else:
-        launcher.report_cannot_restart(text)
+    rank_process.report_cannot_restart(text)
 
 
 def load_extra_state(path: str, module: Module, state: Any) -> None:
@@ -105,7 +102,7 @@ def load_extra_state(path: str, module: Module, state: Any) -> None:
         why = _REMEDY if _CONSENT in str(error) else _is_unpickling(error) and _loader_obstacle()
         if not (why and is_fp8_layer(module)):
             raise
-        raise StateError(f"the saved FP8 state of {path} was refused: {why}") from None
+        raise RestoreLimitError(f"the saved FP8 state of {path} was refused: {why}") from None
     if isinstance(state, torch.Tensor) and not state.numel():  # from before its first FP8 pass
         for name, tensor in scales_of(module).items():
             tensor.fill_(_INITIAL[name.partition(".")[2]])

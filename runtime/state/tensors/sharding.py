@@ -17,6 +17,7 @@ from ftrain.checkpoint.protocol.rank_sets import key_of as key_of
 from ftrain.checkpoint.protocol.rank_sets import ranks_of as ranks_of
 from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.state.tensors.fsdp1 import reshard_fsdp1
+from ftrain.runtime.state.tensors.strided import is_strided, strided_shard
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
@@ -89,17 +90,32 @@ def dtensor_holding(tensor: DTensor, world_size: int) -> Holding:
 
     A tensor whose mesh has not all ranks may be another one elsewhere, as a plain one may.
     """
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-
-    shape = tuple(tensor.shape)
     if any(placement.is_partial() for placement in tensor.placements):
         key = key_of([dist.get_rank()])
         return Holding(key, Placement.whole(tuple(local_part(tensor).shape), key))
     mesh = tensor.device_mesh
-    _, origin = compute_local_shape_and_global_offset(shape, mesh, tensor.placements)
     owner = "" if mesh.size() == world_size else key_of(mesh.mesh.reshape(-1).tolist())
-    place = Placement(shape, tuple(origin) or (0,) * len(shape), owner)
-    return Holding(_dtensor_key(tensor), place)
+    return Holding(_dtensor_key(tensor), replace(_shard_place(tensor), owner=owner))
+
+
+def _shard_place(tensor: DTensor) -> Placement:
+    mesh = tensor.device_mesh
+    coordinate = mesh.get_coordinate()
+    if coordinate is not None and any(map(is_strided, tensor.placements)):
+        shape, place = strided_shard(tuple(tensor.shape), tensor.placements, mesh.shape, coordinate)
+        # ``DTensor.from_local`` accepts a shard of any shape, which the skips would not fit.
+        if shape == tensor._local_tensor.shape:
+            return place
+    return one_box_place(tensor)
+
+
+def one_box_place(tensor: DTensor) -> Placement:
+    """The place of this rank's shard if that is one box, as torch computes it."""
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    shape = tuple(tensor.shape)
+    _, origin = compute_local_shape_and_global_offset(shape, tensor.device_mesh, tensor.placements)
+    return Placement(shape, tuple(origin) or (0,) * len(shape))
 
 
 def _dtensor_key(tensor: DTensor) -> str:

@@ -16,7 +16,7 @@ from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.formats.value_types import defined_class
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
-from ftrain.comms.errors import StateError
+from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.state.tensors.sharding import Holding, is_dtensor
 
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
@@ -58,31 +58,44 @@ def require_readable(name: str, tensor: torch.Tensor) -> None:
     raise StateError(f"{name} {problem}, which can't be saved: keep a plain dense tensor there")
 
 
+def has_inner_tensors(tensor: torch.Tensor) -> bool:
+    """Whether it, or its local tensor, is of a subclass that names its inner tensors."""
+    return is_wrapper(tensor) and hasattr(shard_of(tensor), "__tensor_flatten__")
+
+
 def parts_of(name: str, tensor: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
     """The plain tensors in it, by name.  One that a subclass merely wraps keeps ``name``."""
     tensor = shard_of(tensor)
-    if not (is_wrapper(tensor) and hasattr(tensor, "__tensor_flatten__")):
+    if not has_inner_tensors(tensor):
         require_readable(name, tensor)
         yield name, tensor
         return
-    inner, _ = _flatten(name, tensor)
+    inner, _ = flatten(name, tensor)
     for key, part in inner.items():
         alone = len(inner) == 1 and (part.shape, part.dtype) == (tensor.shape, tensor.dtype)
         yield from parts_of(name if alone else f"{name}.{key}", part)
 
 
 def state_tensors(
-    name: str, tensor: torch.Tensor, holding: Holding, changes: Changes
+    name: str,
+    tensor: torch.Tensor,
+    holding: Holding,
+    changes: Changes,
+    parts: Iterable[tuple[str, torch.Tensor]] | None = None,
 ) -> Iterator[StateTensor]:
     """Yield a tensor's parts for a snapshot.  A shard's parts, such as the scales of quantized
-    blocks, have no place in a global tensor and belong to the ranks that hold the shard."""
+    blocks, have no place in a global tensor and belong to the ranks that hold the shard.
+
+    ``parts``: those to yield, if not all of :func:`parts_of`.
+    """
     owner = holding.key if is_dtensor(tensor) else holding.place.owner
-    for path, part in parts_of(name, tensor):
+    for path, part in parts_of(name, tensor) if parts is None else parts:
         place = holding.place if path == name else Placement.whole(tuple(part.shape), owner)
         yield StateTensor(path, part.detach(), holding.key, place, changes)
 
 
-def _flatten(name: str, tensor: Any) -> tuple[dict[str, torch.Tensor], Any]:
+def flatten(name: str, tensor: Any) -> tuple[dict[str, torch.Tensor], Any]:
+    """A subclass's inner tensors by their attributes' names, and its context."""
     keys, context = tensor.__tensor_flatten__()
     inner = {key: getattr(tensor, key) for key in keys}
     for key, part in inner.items():
@@ -106,7 +119,7 @@ def describe_tensor(name: str, tensor: torch.Tensor) -> dict[str, Any]:
         found["placements"] = [_placement_of(name, one) for one in tensor.placements]
         found["local"] = describe_tensor(name, shard_of(tensor))
     elif is_wrapper(tensor):
-        inner, found["context"] = _flatten(name, tensor)
+        inner, found["context"] = flatten(name, tensor)
         found["class"] = type(tensor).__module__, type(tensor).__qualname__
         found["inner"] = {key: describe_tensor(name, part) for key, part in inner.items()}
     return found
@@ -183,7 +196,7 @@ def _empty_dtensor(
         and (other.device_mesh.mesh_dim_names, other.device_mesh.ndim) == (names, len(sizes))
     }
     if not meshes:
-        raise StateError(
+        raise RestoreLimitError(
             f"{name} was saved as a DTensor on a mesh {names or ''}{list(sizes)} that no parameter "
             "has here: create the tensor before the Session, or shard the model as it was saved"
         )
@@ -192,7 +205,7 @@ def _empty_dtensor(
     placements = [classes[kind](**fields) for kind, fields in saved["placements"]]
     shape, _ = compute_local_shape_and_global_offset(saved["shape"], mesh, placements)
     if "class" in saved["local"] and tuple(shape) != saved["local"]["shape"]:
-        raise StateError(
+        raise RestoreLimitError(
             f"{name} is a sharded {saved['local']['class'][1]}, which can't be redistributed: "
             f"launch with a mesh of {list(sizes)} ranks, as it was saved"
         )

@@ -8,7 +8,12 @@ from typing import Any
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ftrain.runtime.state.tensors.tensor_parts import is_wrapper, parts_of, shard_of, storage_of
+from ftrain.runtime.state.tensors.tensor_parts import (
+    has_inner_tensors,
+    parts_of,
+    shard_of,
+    storage_of,
+)
 
 
 class WriteGuard(TorchDispatchMode):
@@ -62,6 +67,6 @@ class WriteGuard(TorchDispatchMode):
 
 def _storages_of(tensor: torch.Tensor) -> list[int]:
     shard = shard_of(tensor)
-    has_parts = is_wrapper(shard) and hasattr(shard, "__tensor_flatten__")
+    has_parts = has_inner_tensors(shard)
     parts = [part for _, part in parts_of("", shard)] if has_parts else [shard]
     return [storage for storage in map(storage_of, parts) if storage]

@@ -377,7 +377,7 @@ class StandaloneBackend:
             small, problem = self._restore_version(state, version, progress)
             if small is None:
                 # The other ranks must not wait for this one in the middle of their restore.
-                progress.barrier.release(Point.OPENED, Point.FILLED)
+                progress.barrier.release(Point.COMPARED, Point.OPENED, Point.FILLED)
             progress.barrier.wait(Point.TRIED)
             if self._agreement.everyone(small is not None):
                 assert version is not None

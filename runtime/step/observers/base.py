@@ -145,6 +145,9 @@ class StepObserver:
     def before_snapshot(self) -> None:
         """The state is that of the new step boundary."""
 
+    def state_described(self) -> None:
+        """The tensors were listed anew, for a snapshot or for a boundary that may get one."""
+
     def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
         """Why training must roll back, if it must.  ``last``: no step follows this boundary.
         ``stopping``: that is because of a stop request, so other ranks may have left already."""

@@ -9,7 +9,11 @@ copies the bytes into the tensors and reads them back.
 - ``from_files.py``: reads a checkpoint, and opens only the files that it needs.
 - ``remote_copies.py``: reads from the object store what is damaged on disk.
 - ``planned.py``: restores the checkpoint that the coordinator chose, without a snapshot manager.
+- ``saved_ranks.py``: what a version's ranks have saved, without the bytes.
+- ``other_layout.py``: restores a script's own pipeline with other stages or replicas.
 - ``released_names.py``: translates the tensor names in checkpoints of release 0.1.0.
+- ``released_layouts.py``: reads tensor subclasses and packed shards as releases up to 0.6.0 saved
+  them.
 """
 
 from ftrain._compat import moved_names

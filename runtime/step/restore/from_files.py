@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.boxes import Box, hull
+from ftrain.checkpoint.boxes import Box, Region, hull
 from ftrain.checkpoint.formats.file_index import Holder
 from ftrain.checkpoint.formats.summary import name_hash
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -22,6 +22,7 @@ from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.restorer import Found, Restoration
+from ftrain.runtime.step.restore.saved_ranks import SavedRanks
 
 # Less replicated state than this is not worth passing all downloads through the disk.
 _REPLICATED_SHARE_MIN = 0.05
@@ -61,6 +62,8 @@ class FileRestoration(Restoration):
     index, it opens all files, to reassign rank-local tensors or to say what does not fit.
     """
 
+    is_checkpoint = True
+
     def __init__(
         self,
         files: LazyFiles,
@@ -97,6 +100,21 @@ class FileRestoration(Restoration):
         if self._index is not None:
             self._take(self._open(self._files.representatives()))
         return super().names
+
+    def survey(self, *, each_rank: bool = False) -> list[SavedRanks]:
+        """See :meth:`Restoration.survey`.  Raises CorruptionError if a file can't be read."""
+        ranks = range(self.world_size)
+        alike = [[rank] for rank in ranks] if each_rank or not self._index else self._index.alike()
+        self._take(self._open(self._files.representatives() if len(alike) < len(ranks) else ranks))
+        self._take(self._repairs())
+        images = {image.identity.rank: image for image in self._images}
+        found = []
+        for group in alike:
+            image = next((images[rank] for rank in group if rank in images), None)
+            if image is None:
+                raise self._lack(f"rank {group[0]}'s file is missing")
+            found.append(SavedRanks(image.identity.topology, group, image.plan.segments))
+        return found
 
     def small(self, rank: int, device: torch.device | None = None) -> dict[str, Any]:
         """See :meth:`Restoration.small`."""
@@ -170,7 +188,7 @@ class _Wanted:
     """Live tensors of one owner and global shape."""
 
     def __init__(self, targets: Sequence[Target]) -> None:
-        self._by_box: dict[Box, dict[int, list[Target]]] = {}
+        self._by_box: dict[Region, dict[int, list[Target]]] = {}
         for target in targets:
             by_name = self._by_box.setdefault(target.box, {})
             by_name.setdefault(name_hash(target.tensor.name), []).append(target)

@@ -11,7 +11,7 @@ import gc
 import math
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
@@ -21,7 +21,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
-from ftrain.checkpoint.boxes import Box, Copy
+from ftrain.checkpoint.boxes import Copy, Region, boxes_of, disjoint
 from ftrain.checkpoint.device import gpus_of, thread_initializer
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.checkpoint.formats.header import ImageIdentity
@@ -30,7 +30,7 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan, Piece, Segment
 from ftrain.checkpoint.formats.segment_reader import ReadsAhead, Scratch
 from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
-from ftrain.comms.errors import CorruptionError, RestoreError, StateError
+from ftrain.comms.errors import CorruptionError, RestoreError, RestoreLimitError, StateError
 from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.state.data.resize import RESIZE, Resize, may_be_split
 from ftrain.runtime.state.imported import IMPORTED, take_model
@@ -41,6 +41,8 @@ from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.loading.readback import written_regions
 from ftrain.runtime.state.models.modules import current_name
 from ftrain.runtime.state.optimizers.replication import require_same_state
+from ftrain.runtime.state.repartition.names import KEEP_NAMES
+from ftrain.runtime.state.repartition.stages import owners_of
 from ftrain.runtime.state.seeding.regrouping import (
     REGROUPING,
     Regrouping,
@@ -52,7 +54,10 @@ from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.tensors.fsdp1 import is_flattened
 from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.other_layout import OtherLayout, other_layout, owned_by
+from ftrain.runtime.step.restore.released_layouts import as_released
 from ftrain.runtime.step.restore.released_names import released_names, renamed_state
+from ftrain.runtime.step.restore.saved_ranks import SavedRanks, segments_by_name
 
 _SAMPLED = 16
 _READERS = 2  # of one file: while one thread waits for the disk, the other compares and copies
@@ -106,7 +111,15 @@ class Restoration:
             read back from the live tensors afterwards: "always", "sampled" (one in 16) or "off".
         readers: threads that read and copy.
         progress: counts the bytes, and has the barrier at which :func:`restore` waits.
+
+    Attributes:
+        same_model: the script's model is known to be the saved one, so a tensor that does not fit
+            is no sign of another model.
+        candidates: if set, a tensor that needs another owner is taken only from these saved ranks.
+        overlapping: names of tensors whose saved boxes overlap.  Only an equal box is read.
     """
+
+    is_checkpoint = False  # an earlier launch may have saved it, with another layout
 
     def __init__(
         self,
@@ -129,6 +142,9 @@ class Restoration:
         self._damaged: set[int] = set()  # images
         self._unreadable = False  # of what an image held nothing is known
         self._targets: dict[tuple[str, str], Target] = {}  # not filled yet, by name and owner
+        self.same_model = False
+        self.candidates: set[int] | None = None
+        self.overlapping: set[str] = set()
         self.own: Source | None = None  # where the small state came from
         self._nearest = {id(image) for image in self._take(images)}
 
@@ -146,6 +162,13 @@ class Restoration:
     def names(self) -> frozenset[str]:
         """The names of the tensors in the images seen so far."""
         return frozenset(s.name for image in self._images for s in image.plan.segments)
+
+    def survey(self, *, each_rank: bool = False) -> list[SavedRanks]:
+        """What all ranks have saved.  ``each_rank``: don't list ranks together that are alike."""
+        return [
+            SavedRanks(image.identity.topology, [image.identity.rank], image.plan.segments)
+            for image in self._each()
+        ]
 
     def small(self, rank: int, device: torch.device | None = None) -> dict[str, Any]:
         """The non-sharded state of ``rank`` modulo the saved world size, from the first good copy.
@@ -246,8 +269,8 @@ class Restoration:
         touched: dict[tuple[str, str], Target] = {}
         for segment in image.plan.segments:
             key = segment.name, segment.place.owner
-            if (target := self._targets.get(key)) is not None:
-                _check_shape(segment, target.tensor)
+            if (target := self._target_of(segment)) is not None:
+                _check_shape(segment, target.tensor, self.world_size if self.same_model else 0)
                 chunks.update(image.plan.chunks_of(segment))
                 touched[key] = target
         if isinstance(image, ReadsAhead):
@@ -261,9 +284,16 @@ class Restoration:
             if target.whole:
                 del self._targets[key]
 
+    def _target_of(self, segment: Segment) -> Target | None:
+        """The unfilled tensor to which a segment may give bytes."""
+        target = self._targets.get((segment.name, segment.place.owner))
+        if target is not None and segment.name in self.overlapping and segment.box != target.box:
+            return None
+        return target
+
     def _needs(self, image: Source, chunk: int) -> bool:
         for piece in image.plan.pieces(chunk):
-            target = self._targets.get((piece.segment.name, piece.segment.place.owner))
+            target = self._target_of(piece.segment)
             if target is not None and target.lacks(piece):
                 return True
         return False
@@ -310,8 +340,7 @@ class Restoration:
         """Claim the missing bytes that a chunk holds."""
         wanted = []
         for piece in image.plan.pieces(chunk):
-            segment = piece.segment
-            target = self._targets.get((segment.name, segment.place.owner))
+            target = self._target_of(piece.segment)
             if target is not None:
                 wanted += [(target, piece, span) for span in target.claim(piece)]
         return wanted
@@ -349,7 +378,7 @@ class Restoration:
         return sampled or self._verify == "always"
 
     def _account(
-        self, image: Source, target: Target, box: Box, span: Span, error: CorruptionError | None
+        self, image: Source, target: Target, box: Region, span: Span, error: CorruptionError | None
     ) -> None:
         if error is not None:
             target.give_back(box, span)
@@ -374,14 +403,18 @@ class Restoration:
         adopted: dict[tuple[str, str], Target] = {}
         for (name, owner), target in self._targets.items():
             found = owners[name]
+            if self.candidates is not None:
+                found = owned_by(found, self.candidates)
             if owner in found or not found:
                 adopted[name, owner] = target
             elif len(found) == 1 or self._all_equal(target, found):
                 adopted[name, min(found)] = target
             else:
-                raise StateError(
+                stages = f". Names can't tell which of them is this rank's: {KEEP_NAMES}"
+                raise RestoreLimitError(
                     f"{name} is each rank's own in the saved run, and the ranks' may differ: "
                     f"launch with {self.world_size} ranks, as it was saved"
+                    f"{stages if self.candidates and name.count('/') == 1 else ''}"
                 )
         changed = adopted.keys() != self._targets.keys()
         self._targets = adopted
@@ -409,11 +442,21 @@ class Restoration:
             return
         for target in self._targets.values():
             if self._has_all_parts(target.tensor.share):
-                size = tensor_bytes(target.live)
-                raise StateError(
-                    f"{target.tensor.name} has {size - target.missing_bytes} of its {size} bytes "
-                    "in the saved state: was the run made by another model?"
-                )
+                raise self._incomplete(target)
+
+    def _incomplete(self, target: Target) -> StateError:
+        name = target.tensor.name
+        if name in self.overlapping or not disjoint(boxes_of(target.gaps)):
+            return RestoreLimitError(
+                f"{name} was saved in shards that overlap, so it loads only with the saved layout "
+                f"on {self.world_size} ranks. If it is a packed weight that ftrain 0.6.0 or "
+                "earlier has saved, resume there once: the next checkpoint has its true shards"
+            )
+        size = tensor_bytes(target.live)
+        problem = f"{name} has {size - target.missing_bytes} of its {size} bytes in the saved state"
+        if self.same_model:
+            return RestoreLimitError(f"{problem}: {_limit_advice(self.world_size)}")
+        return StateError(f"{problem}: was the run made by another model?")
 
     def _has_all_parts(self, key: str) -> bool:
         parts: dict[tuple[int, int], set[int]] = defaultdict(set)
@@ -455,7 +498,10 @@ def restore(
     """
     small = restoration.small(rank, state.device)
     if IMPORTED in small:
-        take_model(state, restoration.fill, restoration.names, small[IMPORTED])
+        barrier = restoration.progress.barrier
+        by_stages = state.finds_stages_by_names and barrier.connects(state.world_size)
+        told = small[IMPORTED]
+        take_model(state, restoration.fill, restoration.names, told, barrier if by_stages else None)
         return small
     if "state" not in small:
         raise StateError(
@@ -465,52 +511,123 @@ def restore(
     if not state.owner.admits(small, restoration.progress.barrier, restoration.read):
         return {NOT_ADMITTED: True}
 
-    def saved_ranks() -> list[dict[str, Any]]:
-        own = restoration.own
-        found = [restoration.small(one, state.device) for one in range(restoration.world_size)]
-        restoration.own = own
-        return [{**one, "state": renamed_state(one["state"])} for one in found]
+    try:
+        small = _load(state, restoration, small, topology, lost)
+    except StateError as error:
+        # With the same model, it is the number of ranks that the saved state does not fit.
+        resized = restoration.world_size != state.world_size
+        if type(error) is StateError and restoration.same_model and resized:
+            raise RestoreLimitError(str(error)) from error
+        raise
+    finally:
+        state.restores_same_model = False
+    connected = restoration.progress.barrier.connects(state.world_size)
+    if connected and may_regroup(small, state.batch_group, state.world_size):
+        resized = restoration.world_size != state.world_size
+        _add_saved_ranks(restoration, small, state, resized=resized)
+    return small
 
-    read = partial(restoration.small, device=state.device)
-    small = state.counterpart(small, read, restoration.world_size)
+
+def _load(
+    state: TrainingState, restoration: Restoration, small: dict[str, Any], topology: str, lost: str
+) -> dict[str, Any]:
+    """Load the registered objects; returns the non-sharded state that this rank continues with."""
+    saved_size = restoration.world_size
+    resized = saved_size != state.world_size
+    restoration.same_model = topology in restoration.topologies
+    small = state.counterpart(small, partial(restoration.small, device=state.device), saved_size)
     small["state"] = renamed_state(small["state"])
-    stage, resized = stage_of(state), restoration.world_size != state.world_size
     if resized and is_flattened(state.models.values()):
-        raise StateError(
-            f"state under FSDP version 1 can't be redistributed: launch with "
-            f"{restoration.world_size} ranks, or start a new run from the trainer's own checkpoint"
+        raise RestoreLimitError(
+            f"state under FSDP version 1 can't be redistributed: launch with {saved_size} ranks, "
+            "or load the trainer's own checkpoint in the script"
         )
-    if resized and any("per_rank" in one for one in decode_tree(small["state"]["layout"]).values()):
-        require_same_state([one["state"] for one in saved_ranks()])
-    released: dict[str, str] = {}
+    read = partial(_read_other, restoration, state)
+    is_per_rank = any("per_rank" in one for one in decode_tree(small["state"]["layout"]).values())
+    stage = stage_of(state)
+    layout = None if stage else _other_layout(state, restoration, small, topology)
+    if layout is not None:
+        small = layout.small
+        restoration.candidates = layout.candidates
+        restoration.same_model = layout.same_parts
+    if is_per_rank and (resized or layout is not None):
+        ranks = range(saved_size) if layout is None else sorted(layout.candidates)
+        require_same_state([read(rank)["state"] for rank in ranks], saved_size)
     if stage is not None and saved_layout(small) != stage.layout:
-        released, names = (
-            released_names(restoration.names),
-            set(map(current_name, restoration.names)),
-        )
-        small, topology = stage.repartition(state, saved_ranks(), names), ""
+        saved = [read(rank) for rank in range(saved_size)]
+        small = stage.repartition(state, saved, set(map(current_name, restoration.names)))
+        topology = ""
+    elif layout is not None:
+        topology = ""
     elif len(restoration.topologies) > 1 and resized:
-        raise StateError(
+        raise RestoreLimitError(
             "the ranks of the saved run hold different parts of the model, which can't be "
-            f"redistributed: launch with {restoration.world_size} ranks, or export the weights "
-            "with `ftrain checkpoints export` and load them in a new run"
+            f"redistributed: launch with {saved_size} ranks, or export the weights with "
+            "`ftrain checkpoints export` and import them"
         )
     restoration.progress.barrier.wait(Point.OPENED)
+    state.restores_same_model = restoration.same_model
     state.load_small(small["state"])
+    _fill(state, restoration, small["state"], topology, lost, layout)
+    restoration.progress.barrier.wait(Point.FILLED)
+    state.finish_load()
+    return small
+
+
+def _read_other(restoration: Restoration, state: TrainingState, rank: int) -> dict[str, Any]:
+    """The non-sharded state of any saved rank."""
+    own = restoration.own
+    small = restoration.small(rank, state.device)
+    restoration.own = own
+    return {**small, "state": renamed_state(small["state"])}
+
+
+def _other_layout(
+    state: TrainingState, restoration: Restoration, small: dict[str, Any], topology: str
+) -> OtherLayout | None:
+    """On all ranks: what to restore if a script's own pipeline has other stages or replicas."""
+    barrier = restoration.progress.barrier
+    resized = restoration.world_size != state.world_size
+    if not (topology and state.finds_stages_by_names and barrier.connects(state.world_size)):
+        return None
+    if not (resized or restoration.is_checkpoint):
+        return None
+    assert restoration.own is not None
+    saved_topology = restoration.own.identity.topology
+    changed = topology != saved_topology
+    if changed:
+        changed = state.topology(released_names(restoration.names)) != saved_topology
+    if resized:
+        changed = changed or len(restoration.topologies) > 1 or "" not in owners_of(state)
+    if not barrier.has_any_changed(changed):
+        return None
+    read = partial(_read_other, restoration, state)
+    return other_layout(state, barrier, small, restoration.survey, read)
+
+
+def _fill(
+    state: TrainingState,
+    restoration: Restoration,
+    saved: Mapping[str, Any],
+    topology: str,
+    lost: str,
+    layout: OtherLayout | None,
+) -> None:
+    """Fill the tensors that ``load_small`` has prepared from the training state ``saved``."""
     topology = topology and (state.adopted_topology or topology)
-    if not released and restoration.own and restoration.own.identity.topology != topology:
+    released: dict[str, str] = {}
+    if restoration.own and restoration.own.identity.topology != topology:
         released = released_names(restoration.names)
         topology = state.topology(released) if topology and released else topology
     wanted = [one for one in state.unfilled() if not _is_lost(one, lost)]
+    wanted, restoration.overlapping = as_released(
+        state, saved, wanted, lambda: segments_by_name(restoration.survey(each_rank=True))
+    )
+    if layout is not None:
+        wanted = [layout.as_saved(one) for one in wanted]
     restoration.fill(
         [replace(one, name=released.get(one.name, one.name)) for one in wanted], topology
     )
-    restoration.progress.barrier.wait(Point.FILLED)
-    state.finish_load()
-    connected = restoration.progress.barrier.connects(state.world_size)
-    if connected and may_regroup(small, state.batch_group, state.world_size):
-        _add_saved_ranks(restoration, small, state, resized=resized)
-    return small
 
 
 def _add_saved_ranks(
@@ -580,10 +697,25 @@ def _refuse_model(image: Source, known: dict[str, StateTensor]) -> None:
     )
 
 
-def _check_shape(segment: Segment, tensor: StateTensor) -> None:
-    if segment.place.shape != tensor.place.shape or segment.dtype != tensor.dtype:
-        raise StateError(
-            f"{segment.name} is {list(segment.place.shape)} {segment.dtype} in the saved run and "
-            f"{list(tensor.place.shape)} {tensor.dtype} here; use another run directory for "
-            "another model"
-        )
+def _check_shape(segment: Segment, tensor: StateTensor, same_model_on: int = 0) -> None:
+    """Raise StateError if the tensor was saved with another shape or dtype.
+
+    ``same_model_on``: the saved run's number of ranks, if its model is known to be the script's.
+    """
+    if segment.place.shape == tensor.place.shape and segment.dtype == tensor.dtype:
+        return
+    problem = (
+        f"{segment.name} is {list(segment.place.shape)} {segment.dtype} in the saved run and "
+        f"{list(tensor.place.shape)} {tensor.dtype} here"
+    )
+    if same_model_on:
+        raise RestoreLimitError(f"{problem}: {_limit_advice(same_model_on)}")
+    raise StateError(f"{problem}; use another run directory for another model")
+
+
+def _limit_advice(saved_ranks: int) -> str:
+    return (
+        "the model is the same, but ftrain can't restore this tensor into it. If the tensor "
+        f"depends on the sharding, launch with the saved layout on {saved_ranks} ranks. If the "
+        "script converts or replaces it after creating the Session, do that before"
+    )

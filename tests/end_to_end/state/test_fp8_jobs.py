@@ -58,7 +58,8 @@ def test_trainer_completes_its_step_instead_of_reading_extra_state_in_advance(fo
 
 def test_missing_consent_is_notified_and_a_refused_restart_keeps_the_state(folder):
     expected = without_launcher(folder, "session", "plain")
-    first = run_launch(folder, KILL, "notify.command=tee -a sent", arguments=["session"], code=2)
+    notify = "notify.command=tee -a sent"
+    first = run_launch(folder, KILL, notify, arguments=["session"], code=2, cannot_restart=True)
     (warning,) = first.events("cannot_restart")
     assert rows(folder / "sent")[0]["kind"] == "cannot_restart"
     assert warning["text"] in first.shown

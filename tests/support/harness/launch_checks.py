@@ -37,6 +37,7 @@ class Expected:
     lapses: tuple[str, ...] = ()
     tracebacks: bool = False  # the test crashes ftrain's own code
     failed_features: tuple[str, ...] = ()  # the optional features that it breaks
+    cannot_restart: bool = False  # its state can't be restored, and ftrain says so
 
 
 def rows(path):
@@ -68,6 +69,8 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
                 tier = event["data"]["tier"]
                 saved = tier == "final" and event["data"]["step"] <= saved_by_others
                 assert saved or tier in lapses, f"unexpected: {event['text']}"
+            elif event["kind"] == "cannot_restart":
+                assert expected.cannot_restart, event["text"]
             elif event["kind"] == "resume":
                 assert (event["check"] == "differs") == expected.resume_differs, event["text"]
             elif event["kind"] == "incident":

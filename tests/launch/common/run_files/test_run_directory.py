@@ -90,12 +90,12 @@ def test_a_failed_opening_lets_go(tmp_path: Path, script: Script) -> None:
     open_run_directory(run, script, world_size=1).close()
 
 
-def test_another_number_of_ranks_is_noted_and_kept(tmp_path: Path, script: Script) -> None:
+def test_another_number_of_ranks_is_kept(tmp_path: Path, script: Script) -> None:
     run = tmp_path / "run"
     open_run_directory(run, script, world_size=1).close()
     opened = open_run_directory(run, script, world_size=3)
     opened.close()
-    assert opened.notes == (f"{run} was saved by 1 rank: resharding to 3",)
+    assert opened.former_world_size == 1
     assert read_run_record(run).world_size == 3
 
 

@@ -1,0 +1,165 @@
+"""Finds out at the first snapshot whether a restore could load it, and tells the user if not.
+
+A restore meets the model as the script's set-up leaves it.  So each rank records the name, dtype
+and region of each model tensor then, and gives them to the restore's own checks together with what
+a snapshot holds.  It does so after the first update, and whenever the list of tensors changes.
+
+One rank can't see that its shard overlaps another's.  For that, each puts its regions into the
+process group's store once, and the last to arrive compares them.  No rank waits for another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import torch.distributed as dist
+
+from ftrain.checkpoint.boxes import Placement, Region, boxes_of, covers, disjoint
+from ftrain.comms.protocol.messages import RestoreLevel
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.patching.catalog import RESTART_CHECK
+from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+
+_BEFORE_SESSION = "do that before creating the Session"
+_offers: Counter[int] = (
+    Counter()
+)  # this process's by generation; a script may have several Sessions
+_Row = tuple[str, Placement, tuple[int, ...]]  # a tensor's name, and its shard's place and shape
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A plain tensor in a parameter, without its values."""
+
+    dtype: str
+    place: Placement
+    shape: tuple[int, ...]
+    is_trained: bool  # a registered optimizer has the parameter
+
+    @property
+    def region(self) -> Region:
+        """The part of the global tensor that the rank holds."""
+        return self.place.region(self.shape)
+
+
+def parts_of_models(training: TrainingState) -> dict[str, Part]:
+    """What a snapshot would hold of the parameters now, by name."""
+    trained = set(map(id, training.optimizer_parameters()))
+    return {
+        one.name: Part(one.dtype, one.place, one.shape, id(parameter) in trained)
+        for parameter, one in training.local_parameters()
+    }
+
+
+def obstacle(set_up: Mapping[str, Part], saved: Mapping[str, Part]) -> str:
+    """Why the ``saved`` parts could not be restored into those of the ``set_up``; "" if they can.
+
+    The text has no sizes of a shard, so that all ranks report it in the same words.
+    """
+    for name, target in set_up.items():
+        source = saved.get(name)
+        if source is None:
+            others = [one for one in saved if one.startswith(f"{name}.") and one not in set_up]
+            if others:
+                return (
+                    f"{name} is one tensor after the script's set-up, but training has made it "
+                    f"{' and '.join(others)}: if the script converts it, {_BEFORE_SESSION}"
+                )
+            return f"the script has removed or converted {name}: {_BEFORE_SESSION}"
+        if source.dtype != target.dtype:
+            return (
+                f"the script has converted {name} from {target.dtype} to {source.dtype}: "
+                f"{_BEFORE_SESSION}"
+            )
+        if source.place.shape != target.place.shape or source.shape != target.shape:
+            return f"the script has resized or sharded {name}: {_BEFORE_SESSION}"
+        if not covers([source.region], target.region):
+            return f"the script has sharded {name} in another way: {_BEFORE_SESSION}"
+    for name, source in saved.items():
+        if source.is_trained and name not in set_up:
+            return f"the script has created {name}, which an optimizer trains: {_BEFORE_SESSION}"
+    return ""
+
+
+def distinct_rows(parts: Mapping[str, Part]) -> list[_Row]:
+    """The first tensor of each place and shape.  A model has thousands of tensors, but few such."""
+    first: dict[tuple[Placement, tuple[int, ...]], str] = {}
+    for name, part in parts.items():
+        first.setdefault((part.place, part.shape), name)
+    return [(name, place, shape) for (place, shape), name in first.items()]
+
+
+def overlap(rows: Iterable[_Row]) -> str:
+    """Why the shards of all ranks, as ``rows`` has them, could not be restored; "" if they can."""
+    regions: dict[tuple[str, str], set[Region]] = defaultdict(set)
+    for name, place, shape in rows:
+        regions[name, place.owner].add(place.region(shape))
+    for (name, _), shards in sorted(regions.items(), key=lambda entry: entry[0]):
+        if not disjoint(boxes_of(shards)):
+            return (
+                f"the ranks' shards of {name} overlap, going by its placements: give each rank the "
+                "shard that torch's distribute_tensor would"
+            )
+    return ""
+
+
+@observer(Order.CHECKS - 1, RESTART_CHECK)
+class RestorableObserver(StepObserver):
+    """Reports once in each generation that its snapshots can't be restored."""
+
+    _set_up: Mapping[str, Part] = {}
+    _updates: int | None = None  # the run's, when the generation began
+    _checked: int | None = None  # ``layout_changes`` at the last check
+
+    def restored(self) -> None:
+        """Record the parameters as a restore meets them."""
+        self._set_up = parts_of_models(self._run.training)
+        self._updates = self._run.updates
+
+    def state_described(self) -> None:
+        """Check the state, unless no update has happened yet or the tensors are as last time."""
+        training = self._run.training
+        is_updated = self._run.updates != self._updates or self._lifecycle.stepped
+        if not is_updated or training.layout_changes == self._checked:
+            return
+        is_first = self._checked is None
+        self._checked = training.layout_changes
+        saved = parts_of_models(training)
+        why = obstacle(self._set_up, saved)
+        if is_first and self._may_have_new_layout():
+            why = self._compare_shards(saved) or why
+        if why:
+            self._mute("state_described")
+            rank_process.report_cannot_restart(
+                f"this job can't restart after a failure or a stop, because {why}. Training goes on"
+            )
+
+    def _may_have_new_layout(self) -> bool:
+        """False after a restart from snapshots, whose layout an earlier generation has compared."""
+        context = self._generation.environment.context
+        levels = RestoreLevel.FRESH, RestoreLevel.DURABLE
+        return context is None or context.formation.restore.level in levels
+
+    def _compare_shards(self, parts: Mapping[str, Part]) -> str:
+        """Offer this rank's regions.  The last rank to do so gets :func:`overlap` of them all."""
+        if not dist.is_initialized() or dist.get_world_size() == 1:
+            return ""
+        world: Any = dist.group.WORLD
+        ranks = dist.get_world_size()
+        epoch = self._generation.backend.epoch
+        _offers[epoch] += 1
+        prefix = f"ftrain/shards/{epoch}/{ranks}/{_offers[epoch]}"
+        with suppress(RuntimeError):  # the store is gone, which ends the generation
+            store = world.get_group_store()
+            store.set(f"{prefix}/{dist.get_rank()}", msgspec.msgpack.encode(distinct_rows(parts)))
+            if store.add(f"{prefix}/offered", 1) == ranks:
+                offers = store.multi_get([f"{prefix}/{rank}" for rank in range(ranks)])
+                decoded = (msgspec.msgpack.decode(one, type=list[_Row]) for one in offers)
+                return overlap(row for rows in decoded for row in rows)
+        return ""
