@@ -126,7 +126,7 @@ def _tensors_of(
         key = tensor.name.removeprefix(own_names[id(parameter)])
         names = [alias + key for alias in aliases[id(parameter)]]
         name = next((name for name in names if name in saved), names[0])
-        if key and (name not in saved or is_dtensor(parameter)):
+        if key and (name not in saved or shard_of(parameter).shape != parameter.shape):
             raise RestoreLimitError(
                 f"imported weights can't be loaded into {own_names[id(parameter)]}, which is a "
                 f"{type(shard_of(parameter)).__name__}: load them in the script before it converts "

@@ -763,7 +763,8 @@ class TrainingState:
             self._load_optimizer(name, optimizer, skeleton[name], small["groups"][name])
             for parameter in [p for group in optimizer.param_groups for p in group["params"]]:
                 if numbers := small["numbers"].get(f"{name}/{self._names[id(parameter)]}"):
-                    values = nested.insert(_moved(numbers, parameter.device), before.get(parameter))
+                    numbers = _moved(numbers, parameter.device)
+                    values = nested.insert_state(numbers, before.get(parameter), parameter)
                     kept_by(optimizer)[parameter].update(values)
         # Version 0.1.0 did not find the scaler behind every framework's optimizer.
         if missing := set(self.objects) - set(small["objects"]) - {"scaler"}:

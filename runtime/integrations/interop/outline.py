@@ -100,9 +100,8 @@ def _items_of(version: WholeVersion, chosen: str) -> list[Item]:
         found = whole_tensors(_model_parts(version, chosen))
         return [Item((name,), unflattened=shape, parts=parts) for name, shape, parts in found]
     items: dict[str, Item] = {}
-    tensors = [tensor for tensor in version.tensors if tensor.name.startswith(f"{chosen}/")]
-    if _has_stages(version):  # two stages may have a tied weight, and a stage may have replicas
-        tensors = list(_merge_equal(version, f"{chosen}/"))
+    # Tensor-parallel ranks may each have a plain norm, and two pipeline stages a tied weight.
+    tensors = list(_merge_equal(version, f"{chosen}/"))
     for tensor in tensors:
         name = current_name(tensor.label).removeprefix(f"{chosen}/")
         items[name] = Item((name,), tensor, unflattened=described["shapes"].get(name))

@@ -248,6 +248,7 @@ class Insertion:
     ) -> None:
         self._rank, self._world_size, self._device = rank, world_size, device
         self._parameters = parameters
+        self._parameter: torch.Tensor | None = None  # whose optimizer state is being inserted
         self._taken: set[int] | None = None  # storages
         self._made = dict(ready or {})
         self._objects: dict[str, Any] = {}
@@ -258,6 +259,14 @@ class Insertion:
     def tensors(self) -> list[StateTensor]:
         """The tensors that are still to be filled, in the order of :attr:`Extraction.tensors`."""
         return [part for name in sorted(self._parts) for part in self._parts[name]]
+
+    def insert_state(self, saved: Any, live: Any, parameter: torch.Tensor) -> Any:
+        """:meth:`insert` for a parameter's optimizer state, whose DTensors follow its sharding."""
+        self._parameter = parameter
+        try:
+            return self.insert(saved, live)
+        finally:
+            self._parameter = None
 
     def insert(self, saved: Any, live: Any = None) -> Any:
         """``saved`` as it was.  Tensors and objects at the same places in ``live`` are reused."""
@@ -302,7 +311,7 @@ class Insertion:
         else:
             others = [live] if isinstance(live, torch.Tensor) else []
             meshes = [*others, *self._parameters.values()] if "mesh" in like else []
-            tensor = empty_tensor(name, like, self._device, meshes)
+            tensor = empty_tensor(name, like, self._device, meshes, self._parameter)
         # With no owner, the restore takes the ranks' optimizer state only if it is all equal.
         owner = "" if resized and saved["in_step"] else saved["owner"]
         if not is_dtensor(tensor):

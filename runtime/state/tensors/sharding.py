@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -107,6 +107,16 @@ def _shard_place(tensor: DTensor) -> Placement:
         if shape == tensor._local_tensor.shape:
             return place
     return one_box_place(tensor)
+
+
+def shard_shape(shape: tuple[int, ...], mesh: Any, placements: Sequence[Any]) -> tuple[int, ...]:
+    """The shape of this rank's shard of a DTensor."""
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    coordinate = mesh.get_coordinate()
+    if coordinate is not None and any(map(is_strided, placements)):
+        return strided_shard(shape, placements, mesh.shape, coordinate)[0]
+    return tuple(compute_local_shape_and_global_offset(shape, mesh, placements)[0])
 
 
 def one_box_place(tensor: DTensor) -> Placement:

@@ -6,7 +6,7 @@ address.  ``__tensor_flatten__`` names its inner tensors.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -17,7 +17,7 @@ from ftrain.checkpoint.formats.value_types import defined_class
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import RestoreLimitError, StateError
-from ftrain.runtime.state.tensors.sharding import Holding, is_dtensor
+from ftrain.runtime.state.tensors.sharding import Holding, is_dtensor, shard_shape
 
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 
@@ -137,11 +137,18 @@ def can_hold(live: Any, saved: Mapping[str, Any]) -> bool:
 
 
 def empty_tensor(
-    name: str, saved: Mapping[str, Any], device: torch.device, others: Iterable[torch.Tensor]
+    name: str,
+    saved: Mapping[str, Any],
+    device: torch.device,
+    others: Iterable[torch.Tensor],
+    parameter: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """A tensor as described, not filled.  A DTensor takes its mesh from one of the ``others``."""
+    """A tensor as described, not filled.  A DTensor takes its mesh from one of the ``others``.
+
+    If it is optimizer state of ``parameter``, it follows that into a new sharding.
+    """
     if "mesh" in saved:
-        return _empty_dtensor(name, saved, device, others)
+        return _empty_dtensor(name, saved, device, *_sharding_for(name, saved, others, parameter))
     shape, stride = saved["shape"], saved["stride"]
     if "class" not in saved:
         order = sorted(range(len(shape)), key=lambda dim: -stride[dim])
@@ -182,34 +189,58 @@ _PLACEMENTS = {
 }
 
 
-def _empty_dtensor(
-    name: str, saved: Mapping[str, Any], device: torch.device, others: Iterable[torch.Tensor]
-) -> torch.Tensor:
-    from torch.distributed.tensor import DTensor, placement_types
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+def _sharding_for(
+    name: str,
+    saved: Mapping[str, Any],
+    others: Iterable[torch.Tensor],
+    parameter: torch.Tensor | None,
+) -> tuple[Any, Sequence[Any]]:
+    """The mesh and the placements that a saved DTensor gets in this job."""
+    from torch.distributed.tensor import placement_types
 
     names, sizes = saved["mesh"]
+    classes = {kind: getattr(placement_types, kind) for kind in _PLACEMENTS}
+    placements = [classes[kind](**fields) for kind, fields in saved["placements"]]
     meshes = {
         other.device_mesh: _mesh_of(other)[1] == sizes
         for other in others
         if is_dtensor(other)
         and (other.device_mesh.mesh_dim_names, other.device_mesh.ndim) == (names, len(sizes))
     }
+    is_sum = any(placement.is_partial() for placement in placements)
+    if parameter is not None and is_dtensor(parameter) and parameter.shape == saved["shape"]:
+        # FSDP2's own placement changes with the number of tensor-parallel ranks.
+        is_resized = parameter.device_mesh in meshes and not meshes[parameter.device_mesh]
+        is_alike = _sharded_dims(parameter.placements) == _sharded_dims(placements)
+        if not is_sum and (not meshes or (is_resized and is_alike)):
+            return parameter.device_mesh, parameter.placements
     if not meshes:
         raise RestoreLimitError(
             f"{name} was saved as a DTensor on a mesh {names or ''}{list(sizes)} that no parameter "
             "has here: create the tensor before the Session, or shard the model as it was saved"
         )
-    mesh = max(meshes, key=meshes.__getitem__)
-    classes = {kind: getattr(placement_types, kind) for kind in _PLACEMENTS}
-    placements = [classes[kind](**fields) for kind, fields in saved["placements"]]
-    shape, _ = compute_local_shape_and_global_offset(saved["shape"], mesh, placements)
-    if "class" in saved["local"] and tuple(shape) != saved["local"]["shape"]:
+    return max(meshes, key=meshes.__getitem__), placements
+
+
+def _sharded_dims(placements: Iterable[Any]) -> list[int | None]:
+    return [getattr(placement, "dim", None) for placement in placements]
+
+
+def _empty_dtensor(
+    name: str, saved: Mapping[str, Any], device: torch.device, mesh: Any, placements: Sequence[Any]
+) -> torch.Tensor:
+    from torch.distributed.tensor import DTensor
+
+    sizes = saved["mesh"][1]
+    shape = shard_shape(saved["shape"], mesh, placements)
+    # On another mesh, a shard of the same shape may still be another part of the tensor.
+    is_same_part = shape == saved["shape"] or tuple(mesh.shape) == sizes
+    if "class" in saved["local"] and not (shape == saved["local"]["shape"] and is_same_part):
         raise RestoreLimitError(
             f"{name} is a sharded {saved['local']['class'][1]}, which can't be redistributed: "
             f"launch with a mesh of {list(sizes)} ranks, as it was saved"
         )
-    local = empty_tensor(name, {**saved["local"], "shape": tuple(shape)}, device, ())
+    local = empty_tensor(name, {**saved["local"], "shape": shape}, device, ())
     made = DTensor.from_local(
         local, mesh, placements, shape=torch.Size(saved["shape"]), stride=saved["stride"]
     )

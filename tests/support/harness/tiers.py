@@ -33,6 +33,7 @@ NEED_DEV_EXTRA = (
     "runtime/integrations/*",
     "runtime/state/test_data_content.py",
     "runtime/state/test_failed_batches.py",
+    "runtime/state/test_kinds_and_placements.py",
     "runtime/state/test_resized_schedules.py",
     "runtime/state/test_split_datasets.py",
 )
