@@ -7,7 +7,7 @@ import random
 import numpy as np
 import pytest
 
-from ftrain.checkpoint.boxes import Box, Copy, copies, disjoint, hull
+from ftrain.checkpoint.boxes import Box, Copy, PackedBoxes, copies, covers, disjoint, hull
 
 WHOLE = Box((0, 0), (6, 8))
 
@@ -46,6 +46,40 @@ def test_any_run_of_any_box_lands_where_it_belongs_in_any_other(shape: tuple[int
         given = np.isin(wanted, flat[start:stop])
         assert (result[given] == wanted[given]).all()
         assert (result[~given] == -1).all()
+
+
+def random_shard(chance, whole):
+    """Any indices of each dimension, as a region and as the elements that they select."""
+    chosen = [sorted(chance.sample(range(size), chance.randint(1, size))) for size in whole.shape]
+    skips = tuple(
+        (dim, index, indices[index] - indices[index - 1] - 1)
+        for dim, indices in enumerate(chosen)
+        for index in range(1, len(indices))
+        if indices[index] > indices[index - 1] + 1
+    )
+    origin = tuple(indices[0] for indices in chosen)
+    shape = tuple(map(len, chosen))
+    region = PackedBoxes(origin, shape, skips) if skips else Box(origin, shape)
+    return region, whole[np.ix_(*chosen)].reshape(-1)
+
+
+@pytest.mark.parametrize("shape", [(9,), (6, 5), (3, 5, 4)])
+def test_any_run_of_a_packed_shard_lands_where_it_belongs_in_any_other(shape):
+    chance = random.Random(str(shape))
+    whole = np.arange(int(np.prod(shape))).reshape(shape)
+    for _ in range(150):
+        source, flat = random_shard(chance, whole)
+        target, wanted = random_shard(chance, whole)
+        start, stop = sorted(chance.randint(0, source.volume) for _ in "ab")
+        result = np.full(target.volume, -1)
+        for copy in copies(source, start, stop, target):
+            perform(copy, flat, result)
+        assert (result == np.where(np.isin(wanted, flat[start:stop]), wanted, -1)).all()
+        (needed,) = np.isin(flat, wanted).nonzero()
+        assert hull(source, target) == ((needed[0], needed[-1] + 1) if len(needed) else (0, 0))
+        other, more = random_shard(chance, whole)
+        counts = np.isin(wanted, flat).astype(int) + np.isin(wanted, more)
+        assert covers([source, other], target) == (counts == 1).all()
 
 
 def test_a_run_is_cut_into_few_contiguous_boxes_in_order() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 
 import msgspec
 import torch.distributed as dist
@@ -111,13 +112,23 @@ def counterpart(saved: Sequence[Stage], new: Sequence[Stage], rank: int) -> tupl
     The first stage continues the first and the last the last, because those read the data.  While
     the stages stay, their order identifies them, even if all have the same names.
     """
-    own = next(stage for stage in new if rank in stage.ranks)
     same_parts = has_same_parts(saved, new)
     if same_parts:
-        saved = [stage for stage in saved if stage.topology == own.topology]
-        new = [stage for stage in new if stage.topology == own.topology]
-    source = saved[round(new.index(own) * (len(saved) - 1) / max(1, len(new) - 1))]
-    candidates = [source] if same_parts and len(saved) == len(new) else saved
-    ranks = source.ranks
-    saved_rank = ranks[own.ranks.index(rank) % len(ranks)]
-    return saved_rank, {one for stage in candidates for one in stage.ranks}
+        topology = next(stage.topology for stage in new if rank in stage.ranks)
+        before = [stage.ranks for stage in saved if stage.topology == topology]
+        now = [stage.ranks for stage in new if stage.topology == topology]
+    else:
+        before = _ranks_by_topology(saved)
+        now = _ranks_by_topology(new)
+    own = next(ranks for ranks in now if rank in ranks)
+    source = before[round(now.index(own) * (len(before) - 1) / max(1, len(now) - 1))]
+    candidates = [source] if same_parts and len(before) == len(now) else before
+    return source[own.index(rank) % len(source)], set(chain.from_iterable(candidates))
+
+
+def _ranks_by_topology(stages: Iterable[Stage]) -> list[list[int]]:
+    """The ranks of each part of the model, also if its replicas share no mesh and no DDP module."""
+    found: dict[str, list[int]] = defaultdict(list)
+    for stage in stages:
+        found[stage.topology] += stage.ranks
+    return list(found.values())

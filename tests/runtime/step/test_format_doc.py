@@ -12,6 +12,10 @@ import numpy as np
 import pytest
 import torch
 from test_placing import TOPOLOGY, as_file, images, whole_tensors
+from threaded_ranks import on_ranks, save, state_of
+from torch.distributed import init_device_mesh
+from torch.distributed.tensor import distribute_tensor
+from torch.distributed.tensor.placement_types import _StridedShard
 
 from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -62,6 +66,22 @@ def test_the_pages_reader_reads_every_tensor(
     for name, tensor in wanted.items():
         bits = tensor.reshape(-1).view(torch.uint8).numpy()
         assert (np.ascontiguousarray(found[name]).reshape(-1).view(np.uint8) == bits).all()
+
+
+def test_the_pages_reader_reads_packed_shards(reader, tmp_path):
+    whole = torch.arange(48.0).view(2, 12, 2)
+
+    def work():
+        mesh = init_device_mesh("cpu", (2,))
+        packed = distribute_tensor(
+            whole, mesh, [_StridedShard(1, split_factor=3)], src_data_rank=None
+        )
+        model = torch.nn.ParameterDict({"qkv": packed})
+        save(state_of(model, torch.optim.SGD(model.parameters())), tmp_path)
+
+    on_ranks(2, work)
+    found = reader["read_version"](DurableStore(tmp_path).find().where)
+    assert found["model/qkv"].tolist() == whole.tolist()
 
 
 def test_the_pages_reader_notices_damage(reader: dict[str, Any], tmp_path: Path) -> None:
