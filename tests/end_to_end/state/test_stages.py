@@ -69,6 +69,6 @@ def test_stages_recover_from_parity_and_from_disk_with_as_many_ranks_only(tmp_pa
     options += " snapshot.parity_lag_max=1"
     shown = launch(tmp_path, options, steps=14, checks=["exact"])
     assert "Restarted from memory, rebuilt from other nodes' parity" in shown, shown
-    assert "launch with 3 ranks" in launch(tmp_path, "--nproc-per-node 1", code=2)
+    assert "names can't tell" in launch(tmp_path, "--nproc-per-node 1", code=2)
     assert "step 14" in launch(tmp_path, "--nproc-per-node 3 snapshot=off")
     assert_export_equals_plain_pytorch(tmp_path, 3)
