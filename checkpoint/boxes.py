@@ -218,6 +218,9 @@ def hull(source: Region, target: Region) -> tuple[int, int]:
 
 def shared_boxes(source: Region, target: Region) -> Iterator[tuple[Box, Box]]:
     """Each box that both shards hold: where it lies in the first shard, and where in the second."""
+    # A restore compares each shard with those of thousands of files, and most share nothing.
+    if type(source) is Box and type(target) is Box and source.intersection(target) is None:
+        return
     target_parts = target.parts()
     for in_source, source_box in source.parts():
         for in_target, target_box in target_parts:

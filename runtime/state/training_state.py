@@ -482,6 +482,7 @@ class TrainingState:
             "attached": {prefix: signature for prefix, (_, signature) in self._attached.items()},
             "buffers": {name: self._buffers(name) for name in self._modules},
             "inner": inner,
+            "shardings": self.inner_tensors.shardings,
             "extra": taken("extra", extra),
             "initial_shapes": self._initial_shapes,
             "replicas": [self.comparisons, self.unequal.value],
@@ -929,7 +930,7 @@ class TrainingState:
             )
         # Releases up to 0.6.0 have no such entry: see ``step/restore/released_layouts.py``.
         if "inner" in small and complete(small["inner"]):
-            left_out = self.inner_tensors.load(small["inner"], nested.insert)
+            left_out = self.inner_tensors.load(small["inner"], small["shardings"], nested.insert)
             if left_out and self.rank == 0:
                 more = f", nor are {len(left_out) - 1} more" if len(left_out) > 1 else ""
                 show_once(

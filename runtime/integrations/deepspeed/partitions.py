@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.state.tensors.sharding import key_of
 
 _MASTER = "master"
@@ -149,7 +149,7 @@ class PartitionedOptimizer:
         """Raise StateError unless the saved state can be loaded here."""
         stages = {skeleton["stage"], self._stage}
         if len(stages) > 1 and stages != {1, 2}:
-            raise StateError(
+            raise RestoreLimitError(
                 f"the saved run used ZeRO stage {skeleton['stage']} and this script uses stage "
                 f"{self._stage}: keep the stage, or export the weights and import them into a new "
                 "run"
@@ -163,7 +163,7 @@ class PartitionedOptimizer:
         members = [[part["params"] for part in one["partitions"]] for one in (skeleton, mine)]
         same_cut = members[0] == members[1] and skeleton["ranks"] == self._ranks
         if not same_cut and (key := self.fixed_key(values)):
-            raise StateError(
+            raise RestoreLimitError(
                 f"{self.name}'s state {key!r} can't be partitioned anew: launch with "
                 f"{skeleton['ranks']} ranks and the same DeepSpeed configuration"
             )

@@ -15,7 +15,7 @@ import torch
 from ftrain.checkpoint.boxes import Box, Placement
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.base.patching import catalog as private
 from ftrain.runtime.base.patching.patches import Patches
@@ -191,7 +191,7 @@ class EngineState(TrainingState):
             return
         skeletons = decode_tree(saved["layout"]) if saved else {}
         if skeletons.keys() != self._partitioned.keys():
-            raise StateError(
+            raise RestoreLimitError(
                 f"DeepSpeed keeps master weights for the optimizers {sorted(self._partitioned)} "
                 f"here, and for {sorted(skeletons)} in the saved run: keep the ZeRO stage and the "
                 "precision, or export the weights and import them into a new run"

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.integrations.megatron import is_a
 from ftrain.runtime.state.models.modules import buffers_of, plain_name
 from ftrain.runtime.state.tensors.sharding import ModelPart, PartPlace, is_dtensor
@@ -125,7 +125,7 @@ class ModelChunks(ModelPart):
             if size != saved["sizes"][name]
         ]
         if changes:
-            raise StateError(f"{'; '.join(changes)}: {OTHER_LAYOUT}")
+            raise RestoreLimitError(f"{'; '.join(changes)}: {OTHER_LAYOUT}")
 
     def require_fit(self, saved: dict[str, Any]) -> None:
         """Raise StateError unless the saved rank had the same part of the same model."""

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.integrations.megatron import is_a
 from ftrain.runtime.integrations.megatron.layout import ModelChunks, unsupported
 from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate
@@ -207,7 +207,7 @@ class WrappedOptimizer:
         for name in (name for names in (groups[group], *alike) for name in names):
             if not any(map(_is_shaped, saved[name][1].values())):
                 return name
-        raise StateError(
+        raise RestoreLimitError(
             f"the state of {self.name} ({kinds[group].__name__}) can't be divided anew among "
             "the data-parallel ranks: launch with as many ranks as the saved run had"
         )

@@ -18,7 +18,7 @@ import torch
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.integrations.megatron import VERSIONS, is_a
 from ftrain.runtime.integrations.megatron.layout import OTHER_LAYOUT, ModelChunks, unwrapped
@@ -228,7 +228,9 @@ class MegatronState(TrainingState):
         for one in chain([small], map(read, (likely, *range(ranks)))):
             if self._saved_records(one["state"])[name]["position"] == model.position:
                 return one
-        raise StateError(f"no saved rank had rank {self.rank}'s part of the model: {OTHER_LAYOUT}")
+        raise RestoreLimitError(
+            f"no saved rank had rank {self.rank}'s part of the model: {OTHER_LAYOUT}"
+        )
 
     def load_small(self, small: Mapping[str, Any], *, from_peer: bool = False) -> None:
         """See :meth:`TrainingState.load_small`."""

@@ -13,13 +13,14 @@ must follow the set-up, and not the moment of the snapshot.  Inner tensors are o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 import xxhash
 
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import RestoreLimitError
 from ftrain.runtime.state.tensors.sharding import is_dtensor
 from ftrain.runtime.state.tensors.tensor_parts import (
@@ -27,7 +28,6 @@ from ftrain.runtime.state.tensors.tensor_parts import (
     empty_tensor,
     flatten,
     has_inner_tensors,
-    is_wrapper,
     parts_of,
     shard_of,
     storage_of,
@@ -42,8 +42,8 @@ class _Form:
     fixed: dict[str, dict[str, Any]]  # the description of each fixed inner tensor, by key
     values: str  # the key of the one that holds the parameter's values; "" if none does
     sharding: str  # equal on all ranks of its mesh; "" if each rank has all of it
-    # The keys of all inner tensors, and the types of the attributes when they were last listed.
-    keys: tuple[str, ...] = ()
+    # The keys of the further inner tensors, and the types of all attributes when they were listed.
+    further_keys: Sequence[str] = ()
     attribute_types: tuple[type, ...] = ()
 
 
@@ -51,17 +51,19 @@ class InnerTensors:
     """Saves and restores the inner tensors of a rank's parameters.
 
     ``parameters`` has those that are of such a subclass, by their names in a snapshot.
+    ``shardings`` has a digest of how each is sharded, encoded.
     """
 
     def __init__(self) -> None:
+        self.shardings = encode_tree({})
         self.parameters: dict[str, torch.Tensor] = {}
         self._forms: dict[str, _Form] = {}
 
     def follow(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Take the rank's current parameters.  One that replaces another keeps that one's form."""
         self.parameters = {name: one for name, one in parameters.items() if has_inner_tensors(one)}
-        for name, parameter in self.parameters.items():
-            self._form(name, parameter)
+        forms = {name: self._form(name, parameter) for name, parameter in self.parameters.items()}
+        self.shardings = encode_tree({name: form.sharding for name, form in forms.items()})
 
     def parts(self, name: str, parameter: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
         """The plain tensors in a parameter's fixed inner tensors, by their names in a snapshot."""
@@ -84,30 +86,34 @@ class InnerTensors:
         """
         found = {}
         for name, parameter in self.parameters.items():
-            form = self._form(name, parameter)
+            form = self._forms[name]
             shard = shard_of(parameter)
+            if type(shard) is not form.kind:  # the script has swapped the parameter's contents
+                continue
             attribute_types = tuple(map(type, vars(shard).values()))
             if not quick or attribute_types != form.attribute_types:
-                form.keys = tuple(flatten(name, shard)[0])
+                form.further_keys = _further_keys(name, form, shard)
                 form.attribute_types = attribute_types
-            further = _further(form, shard)
-            if further or (form.sharding and not form.values):
-                found[name] = {"sharding": form.sharding, "tensors": further}
+            if form.further_keys:
+                found[name] = {key: getattr(shard, key, None) for key in form.further_keys}
         return found
 
-    def load(self, saved: Mapping[str, Any], insert: Callable[[Any], Any]) -> list[str]:
+    def load(
+        self, saved: Mapping[str, Any], shardings: bytes, insert: Callable[[Any], Any]
+    ) -> list[str]:
         """Give each parameter the inner tensors that it had in ``saved``, a :meth:`state`.
 
-        ``insert`` turns a saved value into a tensor.  The fixed inner tensors are not filled.
-        Further ones belong to a shard, so they are left out if the sharding has changed: the
-        result has their names.  Raises RestoreLimitError if that is true of fixed ones too.
+        ``shardings`` was saved with it, and ``insert`` turns a saved value into a tensor.  The
+        fixed inner tensors are not filled.  Further ones belong to a shard, so they are left out if
+        the sharding has changed: the result has their names.  Raises RestoreLimitError if that is
+        true of fixed ones too.
         """
         left_out = []
-        for name, parameter in self.parameters.items():
-            form = self._form(name, parameter)
-            entry = saved.get(name)
-            further = entry["tensors"] if entry else {}
-            if entry and entry["sharding"] != form.sharding:
+        saved_shardings = decode_tree(shardings)
+        for name in self.parameters:
+            form = self._forms[name]
+            further = saved.get(name, {})
+            if saved_shardings.get(name, form.sharding) != form.sharding:
                 if not form.values:
                     raise RestoreLimitError(
                         f"{name} is a sharded {form.kind.__name__}, whose inner tensors can't be "
@@ -122,10 +128,9 @@ class InnerTensors:
         """Make ``further`` the further inner tensors of the parameter ``name``."""
         shard = shard_of(self.parameters[name])
         form = self._forms[name]
-        form.keys = tuple(flatten(name, shard)[0])
         assigned: dict[str, torch.Tensor | None] = {}
         # A rollback in place meets what later steps have made of the parameter.
-        for key in _further(form, shard).keys() - further.keys():
+        for key in set(_further_keys(name, form, shard)) - further.keys():
             fixed = form.fixed.get(key)
             assigned[key] = None if fixed is None else empty_tensor(name, fixed, shard.device, ())
         for key, tensor in (assigned | dict(further)).items():
@@ -195,14 +200,11 @@ def _fixed(form: _Form, shard: torch.Tensor) -> dict[str, torch.Tensor]:
     return found
 
 
-def _further(form: _Form, shard: torch.Tensor) -> dict[str, torch.Tensor | None]:
-    """The further inner tensors among ``form.keys``, and None for each fixed one that is gone."""
+def _further_keys(name: str, form: _Form, shard: torch.Tensor) -> list[str]:
+    """The keys of the further inner tensors, and of the fixed ones that are gone."""
     fixed = _fixed(form, shard)
     # A view of a fixed tensor follows that by itself, which a restored copy would not.
-    storages = {storage_of(inner) for inner in fixed.values() if not is_wrapper(inner)} - {0}
-    found: dict[str, torch.Tensor | None] = dict.fromkeys(form.fixed.keys() - fixed.keys())
-    for key in form.keys:
-        inner = getattr(shard, key)
-        if key not in fixed and storage_of(inner) not in storages:
-            found[key] = inner
-    return dict(sorted(found.items()))
+    storages = set(map(storage_of, fixed.values())) - {0}
+    inner, _ = flatten(name, shard)
+    keys = {key for key, tensor in inner.items() if storage_of(tensor) not in storages}
+    return sorted((keys | form.fixed.keys()) - fixed.keys())

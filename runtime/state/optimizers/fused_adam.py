@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from ftrain.comms.errors import StateError
+from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.state.tensors.sharding import is_dtensor
 
 _MODULE = "transformer_engine.pytorch.optimizers.fused_adam"
@@ -49,7 +49,7 @@ def load_scales(optimizer: Any, saved: Mapping[str, Any]) -> None:
             one = torch.ones(1, dtype=torch.float32, device=parameter.device)
             optimizer._scales.setdefault(parameter, {}).setdefault(key, one)
     if saved.get("sharding", []) != scaled_sharding(optimizer):
-        raise StateError(
+        raise RestoreLimitError(
             "FusedAdam's fp16 state has a scale for each shard, so it can't be redistributed: "
             "launch with the ranks and the sharding of the saved run"
         )

@@ -61,6 +61,8 @@ def merge_stages(
         merged["trainable"] = encode_tree(_by_live_name(union(flags), names))
     if "inner" in base:
         merged["inner"] = _by_live_name(union(one["inner"] for one in saved), names)
+        shardings = union(decode_tree(one["shardings"]) for one in saved)
+        merged["shardings"] = encode_tree(_by_live_name(shardings, names))
     tensor_names = _merge_optimizers(state, merged, saved, names)
     return merged, tensor_names
 

@@ -19,7 +19,9 @@ class Wrapper(torch.Tensor):
 
     @staticmethod
     def __new__(cls, values, scale=None, cache=None):
-        return torch.Tensor._make_wrapper_subclass(cls, values.shape, dtype=values.dtype)
+        return torch.Tensor._make_wrapper_subclass(
+            cls, values.shape, dtype=values.dtype, device=values.device
+        )
 
     def __init__(self, values, scale=None, cache=None):
         vars(self).update(inner_values=values, inner_scale=scale, inner_cache=cache)
@@ -95,7 +97,7 @@ def test_a_new_scale_in_each_step_keeps_the_layout_and_a_quick_description_asks_
     again, small = state.describe(quick=True)
     assert Wrapper.flattened == flattened
     assert again is tensors is state.describe()[0]
-    assert small["inner"]["model/weight"]["tensors"] == {"inner_cache": 3.0}
+    assert small["inner"]["model/weight"] == {"inner_cache": 3.0}
 
 
 def test_a_view_of_the_values_is_left_to_the_subclass():
