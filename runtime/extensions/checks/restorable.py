@@ -132,7 +132,7 @@ class RestorableObserver(StepObserver):
         self._checked = training.layout_changes
         saved = parts_of_models(training)
         why = obstacle(self._set_up, saved)
-        if is_first and self._may_have_new_layout():
+        if is_first and self._may_have_new_shards():
             why = self._compare_shards(saved) or why
         if why:
             self._mute("state_described")
@@ -140,16 +140,16 @@ class RestorableObserver(StepObserver):
                 f"this job can't restart after a failure or a stop, because {why}. Training goes on"
             )
 
-    def _may_have_new_layout(self) -> bool:
-        """False after a restart from snapshots, whose layout an earlier generation has compared."""
+    def _may_have_new_shards(self) -> bool:
+        """Whether there are shards to compare that no earlier generation has compared."""
+        if not dist.is_initialized() or dist.get_world_size() == 1:
+            return False
         context = self._generation.environment.context
         levels = RestoreLevel.FRESH, RestoreLevel.DURABLE
         return context is None or context.formation.restore.level in levels
 
     def _compare_shards(self, parts: Mapping[str, Part]) -> str:
         """Offer this rank's regions.  The last rank to do so gets :func:`overlap` of them all."""
-        if not dist.is_initialized() or dist.get_world_size() == 1:
-            return ""
         world: Any = dist.group.WORLD
         ranks = dist.get_world_size()
         epoch = self._generation.backend.epoch
