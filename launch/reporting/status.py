@@ -275,7 +275,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         reason=hosts.doubt or reason if over else "",
         coordinator_up=hosts.coordinator_up,
         spares=spares,
-        restart_obstacles=launch.restart_obstacles if launch and code != 0 else (),
+        restart_obstacles=launch.restart_obstacles if launch else (),
         incidents=IncidentsStatus.of(summary, launch),
     )
 

@@ -23,6 +23,7 @@ from ftrain.checkpoint.boxes import Placement, Region, boxes_of, covers, disjoin
 from ftrain.comms.protocol.messages import RestoreLevel
 from ftrain.runtime.base import rank_process
 from ftrain.runtime.base.patching.catalog import RESTART_CHECK
+from ftrain.runtime.state.models.modules import buffers_of, has_extra_state, plain_path
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
@@ -87,6 +88,25 @@ def obstacle(set_up: Mapping[str, Part], saved: Mapping[str, Part]) -> str:
     return ""
 
 
+def modules_of(training: TrainingState) -> dict[str, bool]:
+    """The models' modules by name, and whether a restore has to find each: for its buffers or its
+    extra state."""
+    found: dict[str, bool] = defaultdict(bool)
+    for name, model in training.models.items():
+        for path, module in model.named_modules():
+            has_state = has_extra_state(module) or any(buffers_of([(path, module)]))
+            found[f"{name}/{plain_path(path)}"] |= has_state
+    return dict(found)
+
+
+def added_module(set_up: Mapping[str, bool], saved: Mapping[str, bool]) -> str:
+    """Why the ``saved`` modules' state could not be restored; "" if it can."""
+    for name, has_state in saved.items():
+        if has_state and name not in set_up:
+            return f"the script has added {name}, which has state of its own: {_BEFORE_SESSION}"
+    return ""
+
+
 def distinct_rows(parts: Mapping[str, Part]) -> list[_Row]:
     """The first tensor of each place and shape.  A model has thousands of tensors, but few such."""
     first: dict[tuple[Placement, tuple[int, ...]], str] = {}
@@ -114,12 +134,14 @@ class RestorableObserver(StepObserver):
     """Reports once in each generation that its snapshots can't be restored."""
 
     _set_up: Mapping[str, Part] = {}
+    _modules: Mapping[str, bool] = {}
     _updates: int | None = None  # the run's, when the generation began
     _checked: int | None = None  # ``layout_changes`` at the last check
 
     def restored(self) -> None:
-        """Record the parameters as a restore meets them."""
+        """Record the parameters and modules as a restore meets them."""
         self._set_up = parts_of_models(self._run.training)
+        self._modules = modules_of(self._run.training)
         self._updates = self._run.updates
 
     def state_described(self) -> None:
@@ -131,13 +153,13 @@ class RestorableObserver(StepObserver):
         is_first = self._checked is None
         self._checked = training.layout_changes
         saved = parts_of_models(training)
-        why = obstacle(self._set_up, saved)
+        why = obstacle(self._set_up, saved) or added_module(self._modules, modules_of(training))
         if is_first and self._may_have_new_shards():
             why = self._compare_shards(saved) or why
         if why:
             self._mute("state_described")
             rank_process.report_cannot_restart(
-                f"this job can't restart after a failure or a stop, because {why}. Training goes on"
+                f"this job can't restart after a failure or a stop, because {why}"
             )
 
     def _may_have_new_shards(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import traceback
 import weakref
 from contextlib import suppress
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -21,6 +22,7 @@ from ftrain.runtime.extensions.resize import wording
 from ftrain.runtime.extensions.resize.passes import BackwardPasses
 from ftrain.runtime.script.frames import local_variables
 from ftrain.runtime.script.guesses import Guesses
+from ftrain.runtime.state.repartition.stages import data_parallel_size
 from ftrain.runtime.state.resize.history import Check, Update, rates_of
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
@@ -120,11 +122,15 @@ class ResizeCheck(StepObserver):
 
     # ---- observing
 
+    @cached_property
+    def _batch_groups(self) -> int:
+        return data_parallel_size(self._run.training)
+
     def _measure(self, step: int) -> Update | None:
-        skips, run = self._lifecycle.skips, self._run
+        skips = self._lifecycle.skips
         if not skips.update_steps:
             return None
-        groups = run.training.world_size // run.training.batch_group.size
+        groups = self._batch_groups
         if self._passes is not None:
             return Update(skips.update_steps, self._passes.most * groups)
         # An epoch's last update may be shorter.

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.state.loading.readback import check_equal
 from ftrain.runtime.state.optimizers.overrides import load_module, module_entries, module_overrides
 from ftrain.runtime.state.tensors.fp8 import (
@@ -178,6 +178,11 @@ class Modules:
                 initial_shapes.get(path) == self.initial_shapes.get(path)
             )
             if live is None or saved is None:
+                if same_start and same_model and _holder_of(named, path) is None:
+                    raise RestoreLimitError(
+                        f"{name}'s buffer {path!r} is in a module that the saved run added after "
+                        "its Session, so a restore has no place for it: add it before the Session"
+                    )
                 if not (same_start and _replace_buffer(named, path, saved)):
                     raise StateError(
                         f"{name}'s buffer {path!r} is only on one side of this script and the run"

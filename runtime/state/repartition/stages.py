@@ -7,6 +7,7 @@ or a DDP module.  Ranks that share neither count as a stage each, although they 
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
@@ -16,8 +17,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
+from ftrain.runtime.state.stages import stage_of
 from ftrain.runtime.state.tensors.sharding import key_of, ranks_of
 from ftrain.runtime.state.training_state import TrainingState
+
+_FSDP = "torch.distributed.fsdp"
 
 
 class Holders(msgspec.Struct, frozen=True):
@@ -55,6 +59,21 @@ def owners_of(state: TrainingState) -> set[str]:
                 ranks = dist.get_process_group_ranks(module.process_group)
                 owners.add("" if len(ranks) == state.world_size else key_of(ranks))
     return owners
+
+
+def data_parallel_size(state: TrainingState) -> int:
+    """How many groups of ranks work on different batches.
+
+    If FSDP2 or DDP spans only some ranks, the others are other stages, with the same batches.
+    """
+    ranks = state.world_size
+    wrappers = (DistributedDataParallel, getattr(sys.modules.get(_FSDP), "FSDPModule", ()))
+    modules = (module for model in state.models.values() for module in model.modules())
+    if state.finds_stages_by_names and stage_of(state) is None:
+        owners = owners_of(state)
+        if owners and "" not in owners and any(isinstance(one, wrappers) for one in modules):
+            ranks = max(len(ranks_of(owner)) for owner in owners)
+    return max(1, ranks // state.batch_group.size)
 
 
 def stages_of(holders: Iterable[Holders]) -> list[Stage]:

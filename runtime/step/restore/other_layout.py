@@ -126,8 +126,9 @@ def _merge(
     saved = SavedNames(set().union(*saved_names_of.values()), _tied(states))
 
     def refuse(problem: str) -> StateError:
-        refuse_shared_names(problem, saved_names_of, "the saved run")
-        refuse_shared_names(problem, names_of, "this script")
+        refusal = f"the run resumes only with its saved stages, because {problem}"
+        refuse_shared_names(refusal, saved_names_of, "the saved run")
+        refuse_shared_names(refusal, names_of, "this script")
         return StateError(f"{problem}: use another run directory for another model")
 
     if names_of and (untaken := saved.untaken(set().union(*names_of.values()))):

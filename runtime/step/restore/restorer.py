@@ -413,7 +413,7 @@ class Restoration:
                 stages = f". Names can't tell which of them is this rank's: {KEEP_NAMES}"
                 raise RestoreLimitError(
                     f"{name} is each rank's own in the saved run, and the ranks' may differ: "
-                    f"launch with {self.world_size} ranks, as it was saved"
+                    f"launch with {self.world_size} ranks and the layout of the saved run"
                     f"{stages if self.candidates and name.count('/') == 1 else ''}"
                 )
         changed = adopted.keys() != self._targets.keys()

@@ -107,5 +107,6 @@ def test_state_that_cannot_be_restored_is_reported_at_once_and_training_goes_on(
         job.popen.terminate()
         assert job.wait() == 75
     assert "shards of model/table overlap" in warning["text"]
+    assert warning["text"] in status_text(read_status(job.run_dir), single_job=True)
     assert job.shown.count(warning["text"]) == 1
     assert rows(tmp_path / "sent")[0]["kind"] == "cannot_restart"

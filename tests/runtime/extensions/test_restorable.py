@@ -24,6 +24,14 @@ def add_trained(model, optimizer):
     optimizer.add_param_group({"params": model.adapter.parameters()})
 
 
+def add_module(model, optimizer):
+    model.norm = nn.BatchNorm1d(2, affine=False)
+
+
+def add_buffer(model, optimizer):
+    model.head.register_buffer("mask", torch.ones(2))
+
+
 def add_frozen(model, optimizer):
     model.table = nn.Parameter(torch.ones(2), requires_grad=False)
 
@@ -55,6 +63,7 @@ def train(folder, steps, change, at_step):
         (convert, "converted model/body.weight from float32 to float64"),
         (widen, "resized or sharded model/head.weight"),
         (add_trained, "created model/adapter.weight, which an optimizer trains"),
+        (add_module, "added model/norm, which has state of its own"),
     ],
 )
 def test_a_change_that_no_restore_can_follow_is_reported_once(
@@ -69,7 +78,7 @@ def test_a_change_that_no_restore_can_follow_is_reported_once(
     assert "new run" not in str(refusal.value)
 
 
-@pytest.mark.parametrize("change", [add_frozen, replace_alike])
+@pytest.mark.parametrize("change", [add_buffer, add_frozen, replace_alike])
 def test_a_change_that_a_restore_can_follow_is_not(tmp_path, capfd, change):
     train(tmp_path, 4, change, 1)
     assert train(tmp_path, 6, change, 1) == 6

@@ -16,7 +16,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 from ftrain.comms.errors import RestoreLimitError, StateError
-from ftrain.runtime.state.repartition.stages import Holders, Stage, counterpart, stages_of
+from ftrain.runtime.state.repartition.stages import (
+    Holders,
+    Stage,
+    counterpart,
+    data_parallel_size,
+    stages_of,
+)
 
 LAYERS = 4
 
@@ -307,6 +313,15 @@ def test_a_tied_weight_is_split_over_two_stages_and_joined_again(tmp_path):
     run(two, 2, source=tmp_path / "1", folder=tmp_path / "2", edit=tie)
     ((_, expected, _),) = run(one, 5, edit=tie)
     assert_equal_to(run(one, 1, source=tmp_path / "2", edit=tie), expected)
+
+
+@pytest.mark.parametrize(
+    ("layout", "replicas"),
+    [("two_stages", 1), ("two_stages_fsdp", 2), ("two_stages_ddp", 2), ("only_fsdp", 2)],
+)
+def test_stages_do_not_count_as_replicas_in_the_global_batch(layout, replicas):
+    sizes = on_ranks(LAYOUTS[layout].ranks, lambda: data_parallel_size(Job(LAYOUTS[layout]).state))
+    assert set(sizes) == {replicas}
 
 
 # ---- the rules, without ranks
