@@ -4,9 +4,11 @@ import json
 
 import pytest
 from forked_script import imported, python
+from launch_checks import rows
 from launching import run_launch
 
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.launch.reporting.status import read_status, status_text
 from ftrain.runtime.script.loop import LoopExits
 
 COUNTED = """
@@ -74,7 +76,8 @@ def test_the_work_does_not_grow_with_the_state_and_a_stop_saves_its_step(tmp_pat
     (tmp_path / "train.py").write_text(COUNTED)
     # A busy machine must not have the steps timed.
     tokens = "--nproc-per-node=2", "snapshot.every_steps=25", "detection.slow_ratio=1000"
-    launch = run_launch(tmp_path, *tokens, code=75)
+    notify = "notify.command=tee -a sent"
+    launch = run_launch(tmp_path, *tokens, notify, code=75, cannot_restart=True)
     found, labels = json.loads((tmp_path / "found0").read_text())
     # Calls show loops in Python, and memory those in C.  The least leaves out periodic reviews.
     (calls, memory), (more_calls, more_memory) = (
@@ -89,6 +92,11 @@ def test_the_work_does_not_grow_with_the_state_and_a_stop_saves_its_step(tmp_pat
     saved = [one.step for one in DurableStore(tmp_path / "run" / "checkpoints").versions()]
     assert saved == [int((tmp_path / "step0").read_text()) + 1]
     assert "gets no snapshot" not in launch.shown
+    # The script adds its layers after the Session, where no restore could follow it.
+    (warning,) = launch.events("cannot_restart")
+    assert "created model/2.0.weight, which an optimizer trains" in warning["text"]
+    assert rows(tmp_path / "sent")[0]["kind"] == "cannot_restart"
+    assert warning["text"] in status_text(read_status(launch.run_dir), single_job=True)
 
 
 HEAD = """

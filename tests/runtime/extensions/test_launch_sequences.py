@@ -378,6 +378,14 @@ def same_command(first, second):
 # ---- the releases
 
 
+def has_older_records(release):
+    """False from 0.6.0 on: the sequences without a release store what those releases did."""
+    stored = release.glob("attach/run/checkpoints/trainers.json*")
+    return not any(
+        "resolves_calls" in json.loads(one.read_bytes())[0]["identity"] for one in stored
+    )
+
+
 @contextmanager
 def as_released(release):
     """Store records with the fields that this release's stored run has, and with its digests."""
@@ -443,7 +451,7 @@ def edited(plan, earlier, rng):
 
 def run_sequence(seed):
     rng, reference = random.Random(seed), Reference()
-    releases = [None, *sorted(one.name for one in RELEASES.iterdir())]
+    releases = [None, *sorted(one.name for one in RELEASES.iterdir() if has_older_records(one))]
     loop = (SESSION, TRAINER)[seed % 2]
     release = releases[seed // 2 % len(releases)] if seed % 3 else None
     plan, plans, flag = Plan(folder=rng.choice(EDITS["folder"])), [], "auto"
