@@ -36,7 +36,8 @@ from ftrain.checkpoint.formats.manifest import open_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 JOB = Path(__file__).with_name("corruption_job.py")
 KINDS = ("bit", "byte", "hole", "cut", "swap")

@@ -57,7 +57,8 @@ from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.membership.effects import PlanHandover
 from ftrain.runtime.step.restore.peers import Donors
-from ftrain.runtime.step.restore.restorer import Found, Restoration, Source, file_readers
+from ftrain.runtime.step.restore.restoration import Found, Restoration, Source
+from ftrain.runtime.step.restore.restorer import file_readers
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.lanes import Cores, Lanes
 from ftrain.snapshot.node_row import ImageRow, NodeRow

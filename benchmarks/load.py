@@ -30,7 +30,8 @@ from summaries import condensed
 
 from ftrain.checkpoint.formats.manifest import open_files
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.runtime.step.restore.restorer import Restoration, file_readers, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import file_readers, restore
 
 State = dict[str, dict[str, torch.Tensor]]
 OURS, UNVERIFIED, FRESH = "ours, verified", "ours, not verified", "ours, verified, new moments"

@@ -9,7 +9,8 @@ from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.checkpoint.tensors import StateTensor, weakened
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 
 def through_a_snapshot(tensors, small, load):

@@ -7,7 +7,8 @@ from test_nested_state import LARGE, Holder, Projector, TwoTensor
 from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 
 def make():

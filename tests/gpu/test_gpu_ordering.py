@@ -14,7 +14,7 @@ import torch
 from ftrain.checkpoint import device
 from ftrain.checkpoint.capture.gpu_streams import GpuStreams
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.step.restore import restorer as restore
+from ftrain.runtime.step.restore import restoration as restore
 
 ROOT = Path(__file__).resolve().parents[2]
 # These use events to measure or to check, and no saved or restored value depends on them.
@@ -69,7 +69,7 @@ NEEDED_BY = {
     "overflows numerics_error synchronize": s.last_overflow_is_read_once_it_has_arrived,
     "process_group _start StreamEvents": s.agreement_waits_for_its_result,
     "process_group wait synchronize": s.agreement_waits_for_its_result,
-    "restorer _map thread_initializer": s.restore_follows_the_initialization,
+    "restoration _map thread_initializer": s.restore_follows_the_initialization,
     "shot _copy_rest synchronize": s.deepspeed_step_follows_the_copy,
     "staging copy_all StreamEvents": s.staged_gradient_has_arrived,
     "staging copy_all synchronize": s.staged_gradient_has_arrived,

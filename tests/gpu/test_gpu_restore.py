@@ -11,7 +11,7 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import RestoreCheckError
 from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.random_state import random_state, set_random_state
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 
 
 def assert_equal(live, wanted):

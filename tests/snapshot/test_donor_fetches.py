@@ -17,7 +17,7 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import NodePlace, Notice, RestorePlan, VersionId
 from ftrain.runtime.step.restore.peers import Donors, readable
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 from ftrain.snapshot.client import SnapshotClient
 
 CHUNKS, STEP, LOCAL_RANKS = 24, 5, 4

@@ -18,7 +18,7 @@ from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.messages import Flush, Flushed
 

@@ -18,7 +18,7 @@ from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.storage.versions import Files, all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_in
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 
 _BATCH_BYTES = 64 * 1024 * 1024  # read together, so that a chunk of small tensors is read once
 _READERS = 2

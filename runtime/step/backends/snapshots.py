@@ -39,7 +39,8 @@ from ftrain.runtime.step.budget.stalls import Stall, timed
 from ftrain.runtime.step.monitor.labels import labelled
 from ftrain.runtime.step.restore.peers import Donors, readable
 from ftrain.runtime.step.restore.planned import restore_checkpoint, restore_without_manager
-from ftrain.runtime.step.restore.restorer import Restoration, file_readers, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import file_readers, restore
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 
 Note = Callable[[str], None]

@@ -4,7 +4,8 @@ Read ``restorer.py`` first.  Under the launcher, the coordinator's plan
 (``recovery/protocol/plan.py``) says what to restore and from where.  ``runtime/state/loading/``
 copies the bytes into the tensors and reads them back.
 
-- ``restorer.py``: fills the tensors from any source that has their bytes undamaged.
+- ``restorer.py``: the steps of one rank's restore.
+- ``restoration.py``: fills the tensors from any source that has their bytes undamaged.
 - ``peers.py``: reads other nodes' snapshots, through this node's snapshot manager.
 - ``from_files.py``: reads a checkpoint, and opens only the files that it needs.
 - ``remote_copies.py``: reads from the object store what is damaged on disk.

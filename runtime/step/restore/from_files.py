@@ -21,7 +21,7 @@ from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Found, Restoration
+from ftrain.runtime.step.restore.restoration import Found, Restoration
 from ftrain.runtime.step.restore.saved_ranks import SavedRanks
 
 # Less replicated state than this is not worth passing all downloads through the disk.

@@ -37,9 +37,8 @@ from ftrain.runtime.state.repartition.stages import (
     stages_of,
 )
 from ftrain.runtime.state.seeding import regrouping
-from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.saved_ranks import SavedRanks, segments_by_name
+from ftrain.runtime.step.restore.saved_ranks import SavedRanks, owned_by, segments_by_name
 
 Tree = dict[str, Any]
 
@@ -67,11 +66,6 @@ class OtherLayout:
             owners = owned_by(owners, {self.counterpart}) or owners
         owner = owners.pop() if len(owners) == 1 else _ANY_OWNER
         return replace(tensor, name=name, place=replace(tensor.place, owner=owner))
-
-
-def owned_by(owners: Iterable[str], ranks: set[int]) -> set[str]:
-    """The ``owners`` that include one of the ``ranks``."""
-    return {owner for owner in owners if not owner or not ranks.isdisjoint(ranks_of(owner))}
 
 
 def other_layout(

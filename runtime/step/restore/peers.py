@@ -17,7 +17,7 @@ from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import CorruptionError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import NodePlace, RestorePlan, VersionId
 from ftrain.comms.transport.channel import Identity
-from ftrain.runtime.step.restore.restorer import Found
+from ftrain.runtime.step.restore.restoration import Found
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 from ftrain.snapshot.fetch import fetch_images
 from ftrain.snapshot.protocol.messages import ChunkId, Peer

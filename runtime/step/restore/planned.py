@@ -15,7 +15,8 @@ from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.from_files import FileRestoration, shared_downloads
 from ftrain.runtime.step.restore.remote_copies import RemoteImages
-from ftrain.runtime.step.restore.restorer import Restoration, file_readers, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import file_readers, restore
 
 
 def restore_checkpoint(

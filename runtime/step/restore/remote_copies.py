@@ -9,7 +9,7 @@ from ftrain.checkpoint.file_io.files import Seen, unseen
 from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.comms.errors import CorruptionError, FtrainError
-from ftrain.runtime.step.restore.restorer import Found
+from ftrain.runtime.step.restore.restoration import Found
 
 if TYPE_CHECKING:
     from ftrain.checkpoint.remote.reading import RemoteFile

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ftrain.checkpoint.formats.image_plan import Segment
 from ftrain.runtime.state.models.modules import current_name
+from ftrain.runtime.state.tensors.sharding import ranks_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,3 +27,8 @@ def segments_by_name(saved: Iterable[SavedRanks]) -> dict[str, list[Segment]]:
         for segment in ranks.segments:
             found[current_name(segment.name)].append(segment)
     return dict(found)
+
+
+def owned_by(owners: Iterable[str], ranks: set[int]) -> set[str]:
+    """The ``owners`` that include one of the ``ranks``."""
+    return {owner for owner in owners if not owner or not ranks.isdisjoint(ranks_of(owner))}

@@ -39,7 +39,7 @@ from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.monitor.late_records import LateRecords
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 from ftrain.runtime.step.skipped import frozen
 
 GPU = torch.device("cuda", 0)

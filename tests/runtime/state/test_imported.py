@@ -15,7 +15,8 @@ from ftrain.runtime.integrations.interop.importing import import_model
 from ftrain.runtime.integrations.interop.source import Origin
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 
 class Model(nn.Module):

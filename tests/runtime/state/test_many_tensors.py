@@ -14,7 +14,8 @@ from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, plan_image
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 
 def capture(model, optimizer):

@@ -22,7 +22,8 @@ from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.state.models import modules
 from ftrain.runtime.state.optimizers import replication
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 LARGE = 1100  # a square matrix of this size does not stay in the small state

@@ -21,7 +21,7 @@ from ftrain.comms.errors import CorruptionError, RestoreCheckError, RestoreError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.tensors.sharding import GroupView
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 
 TOPOLOGY = "ab" * 16
 CHUNK = 4096

@@ -16,7 +16,8 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.tensors.sharding import GroupView, key_of, ranks_of
 from ftrain.runtime.state.training_state import TrainingState, _first_difference, _moved
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 
 def make(width: int = 12, optimizer: str = "AdamW") -> tuple[torch.nn.Module, Any, Any]:

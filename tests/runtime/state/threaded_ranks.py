@@ -26,7 +26,8 @@ from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.tensors.sharding import GroupView, reshard
 from ftrain.runtime.state.training_state import TrainingState, named
 from ftrain.runtime.step.restore.from_files import FileRestoration
-from ftrain.runtime.step.restore.restorer import Restoration, restore
+from ftrain.runtime.step.restore.restoration import Restoration
+from ftrain.runtime.step.restore.restorer import restore
 
 VERSION = VersionId(1, 2)
 

@@ -36,7 +36,7 @@ from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, FtrainError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.state.tensors.sharding import GroupView
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 
 RUN, TOPOLOGY, RANKS, CHUNK = "run", "ab" * 16, 2, 4096
 VERSIONS: tuple[VersionKey, ...] = ((1, 3), (2, 5), (2, 8))

@@ -20,7 +20,7 @@ from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.step.monitor.main_thread import locate
 from ftrain.runtime.step.restore.peers import DonatedImage
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 
 
 def test_no_rank_passes_before_the_last_and_each_makes_two_requests():

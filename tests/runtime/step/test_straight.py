@@ -24,7 +24,7 @@ from ftrain.checkpoint.formats.segment_writer import SegmentStream
 from ftrain.checkpoint.tensors import StateTensor, plan_image, tensor_view
 from ftrain.comms.errors import CorruptionError, ObjectStoreError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.step.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restoration import Restoration
 
 TOPOLOGY = "ab" * 16
 CHUNK = 1 << 20

@@ -38,7 +38,7 @@ from ftrain.runtime.extensions.fast_restart.initial_weights.storages import (
     storage_of,
     tensors_in,
 )
-from ftrain.runtime.step.restore.restorer import around_overwrite
+from ftrain.runtime.step.restore.restoration import around_overwrite
 
 _MODEL_ELEMENTS_MIN = 2**21  # a smaller model is not watched
 _HARMLESS_THREADS = ("ftrain", "tqdm", "wandb", "tensorboard", "tensorboardX", "mlflow")
