@@ -311,6 +311,7 @@ def test_a_session_refuses_what_it_would_not_save_and_follows_a_new_schedule(cas
 def test_the_check_names_the_rng_tracker_when_it_is_left_out(tmp_path):
     kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:0}]"
     options = {"script": SESSION, "arguments": ["tracker_left_out"], "checks": "differs"}
+    options["cannot_restart"] = True  # the warning about FP8 state under Megatron and torch 2.16
     with Launch(tmp_path, "launch.threads_per_rank=1", kill, **options) as launch:
         assert launch.wait(TIMEOUT_S) == 0
     (incident,) = launch.events("incident")
