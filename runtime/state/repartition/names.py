@@ -43,13 +43,15 @@ class SavedNames:
         Raises RestoreLimitError if several of the saved run's models have one.
         """
         candidates = self._by_identity.get(_identity(name), [])
+        if not candidates:
+            return ""
         if len(candidates) > 1 and name not in candidates:
             raise RestoreLimitError(
                 f"the saved run has both {candidates[0]} and {candidates[1]}, so names can't tell "
                 f"which of them {name} is: {KEEP_NAMES}"
             )
-        found = candidates[0] if len(candidates) == 1 else name if candidates else ""
-        return found if found in self.names else self._tied.get(found, "")
+        found = name if name in candidates else candidates[0]
+        return found if found in self.names else self._tied[found]
 
     def untaken(self, live_names: Iterable[str]) -> list[str]:
         """The saved names that none of the ``live_names`` stands for."""
@@ -64,7 +66,7 @@ def require_distinct(saved_names: Mapping[str, str]) -> None:
     first: dict[str, str] = {}
     for name in saved_names:
         other = first.setdefault(_identity(name), name)
-        if other != name and saved_names[other] == saved_names[name] != "":
+        if other != name and saved_names[other] == saved_names[name]:
             raise RestoreLimitError(
                 f"this script has both {other} and {name}, so names can't tell which of them is "
                 f"the saved {saved_names[name]}: {KEEP_NAMES}"
