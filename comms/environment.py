@@ -71,6 +71,7 @@ class TypedCommand:
     options: str = ""  # ftrain's own, without those that set ``launch.run``
     program: str = ""  # the script and its arguments; empty if the user has not typed them
     digests: tuple[str, ...] = ()  # of the ranks' arguments; see ``command_digests``
+    without_attach: str = ""  # under --attach: the whole command that runs the job without it
 
     def with_options(self, added: str) -> str:
         """The whole command, with the ``added`` options; empty if it is not known."""

@@ -63,6 +63,8 @@ class IdleTracker:
             self._stack, self._stack_since_ns = page[Word.MAIN_STACK], now_ns
         where = page[Word.MAIN_WHERE]
         pending = any(one.awaited for one in self._tables.pending())
+        # Without a Session, a recorded wait gets the other rank named, but never restarted.
+        pending = pending and not page[Word.WITHOUT_SESSION]
         if not pending:
             self._not_waiting_ns = now_ns
         if self._works(now_ns, sample, pending or (sampled and where == Where.COLLECTIVE)):

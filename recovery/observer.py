@@ -32,6 +32,7 @@ from ftrain.recovery.idleness import IdleTracker
 from ftrain.recovery.process_usage import Usage, children_since, usage_of
 from ftrain.recovery.progress import ProgressTracker, stall_of
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
+from ftrain.recovery.protocol.timeouts import hang_timeout_s
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
 
@@ -65,6 +66,24 @@ class Observer:
         self.step_s = 0.0  # the longest median step
         self.steps_done = 0  # the least of the ranks
         self._counted: int | None = None  # the newest boundary that new_counts() has returned
+
+    @property
+    def without_session(self) -> bool:
+        """Whether a rank runs diagnosis without a Session."""
+        return bool(self._highest(Word.WITHOUT_SESSION))
+
+    @property
+    def step_offset(self) -> int:
+        """``TelemetryReport.step_offset``."""
+        return self._highest(Word.TIMED_STEP_OFFSET)
+
+    @property
+    def uses_gpus(self) -> bool:
+        """Whether a rank has initialized CUDA."""
+        return bool(self._highest(Word.MAIN_USES_GPU))
+
+    def _highest(self, word: Word) -> int:
+        return max((watched.page[word] for watched in self._watched.values()), default=0)
 
     def add(self, rank: int, pid: int, page: TelemetryPage) -> None:
         """Watch ``rank``; its page stays the caller's. ProcessLookupError: it is gone already."""
@@ -122,14 +141,17 @@ class Observer:
         return local
 
     def _follow_stalls(self, samples: Sequence[RankSample]) -> None:
+        self.step_s = max((sample.step_median_ns for sample in samples), default=0) / 1e9
         now_ns, after_ns = self._watchdog.now_ns, _STALLED_SHARE * self._watchdog.limit_ns
+        if self.without_session:  # a wait is reported after user_warn_s, however long a step is
+            timeout_s = hang_timeout_s(self._config, self.step_s, without_session=True)
+            after_ns = 1e9 * min(_STALLED_SHARE * timeout_s, self._config.user_warn_s / 2)
         works = self._watchdog.works
         states = (
             watched.stalls.update(now_ns, sample, after_ns, watched.children, works(sample.rank))
             for watched, sample in zip(self._watched.values(), samples, strict=True)
         )
         self.stalled = tuple(state for state in states if state is not None)
-        self.step_s = max((sample.step_median_ns for sample in samples), default=0) / 1e9
         self.steps_done = min((sample.steps_done for sample in samples), default=0)
 
     def _follow_idleness(self, clock_ns: int, samples: Sequence[RankSample]) -> None:

@@ -65,7 +65,7 @@ class StallTracker:
         return StalledRank(
             rank=sample.rank,
             stalled_s=(now_ns - self._since_ns) / 1e9,
-            step=sample.step,
+            step=max(sample.step, self._page[Word.COUNTED_STEP]),
             phase=Phase(gpu_phase - 1) if gpu_phase else sample.phase,
             first_step=not sample.steps_done,
             exited=not sample.alive,

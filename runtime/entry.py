@@ -33,6 +33,7 @@ def before_script(
     if not is_loaded():
         return
     from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
+    from ftrain.runtime.extensions.diagnosis.without_session import diagnose_script
     from ftrain.runtime.extensions.experiment.weights import watch_loads, were_loaded
     from ftrain.runtime.extensions.fast_restart.compiler.caches import share_compile_caches
     from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
@@ -41,7 +42,7 @@ def before_script(
     from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
     from ftrain.runtime.state.data.worker_signals import protect_forked_workers
     from ftrain.runtime.step.monitor.main_thread import start_sampling
-    from ftrain.runtime.step.monitor.step_counter import start_counting
+    from ftrain.runtime.step.monitor.step_counter import has_known_session, start_counting
 
     protect_forked_workers()
     if context is None:
@@ -49,7 +50,10 @@ def before_script(
     rank = rank_environment().rank
     reports = report_unprotected_steps, report_unused_state
     retry_saves(rank_environment())  # first, so that it sees the temporary file of an atomic save
-    watch_saves(context, rank, start_counting(context, rank, *reports, were_loaded))
+    counter = start_counting(context, rank, *reports, were_loaded)
+    watch_saves(context, rank, counter)
+    if not (has_known_session(context) or context.formation.regroup or rerun):
+        diagnose_script(rank_environment(), counter)
     watch_loads()
     CAPTURES.watch(rank_environment())
     start_sampling(context)

@@ -105,7 +105,7 @@ class RankTables:
         self._collectives = _Table(
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
         )
-        self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2q?7x")
+        self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 160, "2q5d2qf2?2x")
         self._read = _Table(
             page, Word.GROUPS_READ, self._steps.end, _READ_GROUPS_MAX, f"{_GROUP_ROW}3q4?4x"
         )
@@ -188,6 +188,11 @@ class RankTables:
         """Record a step, given as the fields of :class:`StepTimes` after ``rank``."""
         self._steps.append(*fields)
 
+    def forget_collectives(self) -> None:
+        """Empty the tables of groups and operations, for a recorder that counts from 0 again."""
+        for word in (Word.COLLECTIVES_RECORDED, Word.COLLECTIVES_COMPLETED, Word.GROUPS_RECORDED):
+            self._page[word] = 0
+
     def add_digest(self, digest: ReplicaDigest) -> None:
         """Record a digest."""
         self._digests.append(*astuple(digest)[1:])
@@ -224,7 +229,9 @@ class RankTables:
         groups = [row[0] for row in self._groups.rows()]  # read second, so that none is missing
         found: dict[int, PendingCollective] = {}
         for row, sequence, operation, nbytes, status, *_ in records:
-            if status in (Status.PENDING, Status.AWAITED, Status.FIRST_USE) and row not in found:
+            is_open = status in (Status.PENDING, Status.AWAITED, Status.FIRST_USE)
+            # The rank may have emptied the tables meanwhile.
+            if is_open and row not in found and row < len(groups):
                 awaited, first_use = status != Status.PENDING, status == Status.FIRST_USE
                 found[row] = PendingCollective(
                     groups[row], sequence, OPERATIONS[operation], nbytes, awaited, first_use

@@ -158,6 +158,8 @@ class Word(IntEnum):
     TIMING_ORDERS = 163  # agent -> rank: counts the coordinator's orders to time the next steps
     NCCL_RETRY_S = 164  # for how long NCCL retries between this job's hosts; 0 = it is not used so
     FAST_FORWARDED = 165  # counts up while a resumed rank draws and drops batches
+    WITHOUT_SESSION = 166  # 1 = diagnosis runs without a Session, so the rank's phases are unknown
+    TIMED_STEP_OFFSET = 167  # COUNTED_STEP minus the count by which such a rank numbers step times
 
 
 _OUTLIVING = (

@@ -25,7 +25,9 @@ class StepTimes:
     cpu_wait_s: float = 0.0  # runnable, but without a core; a part of the times above
     batch_size: int = 0  # elements of the batch's tensors; 0: unknown
     stands_for: int = 0  # steps, this one included; 0: all since the previous record
+    received_bytes: float = 0.0  # of work, through all-to-alls whose sizes may differ by rank
     in_slowdown: bool = False  # the rank has found its steps longer than they used to be
+    without_session: bool = False  # `step` counts from the process's start; loading is in compute
 
     @property
     def busy_s(self) -> float:
@@ -154,6 +156,9 @@ class TelemetryReport:
     hangs: EarlierHangs = field(default_factory=EarlierHangs)  # of the formation
     steps_done: int = 0  # the least of its ranks
     ended_waits: tuple[tuple[str, float], ...] = ()  # the longest of each kind that the agent knows
+    without_session: bool = False  # its ranks' phases are unknown, and they have no snapshots
+    step_offset: int = 0  # the script's own step, minus that of `steps` without a Session
+    lost_gpus: tuple[str, ...] = ()  # that its ranks use, and that have fallen off the bus
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TimingOrder,
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
-from ftrain.comms.protocol.messages import NodeStall, RankFailure
+from ftrain.comms.protocol.messages import HardwareFinding, NodeStall, RankFailure
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.link_probe import LinkProbe
@@ -40,7 +40,7 @@ class RankMonitor:
     """Monitors one generation of ranks at a time.
 
     ``fail`` receives the failures that it finds, and ``cut_off`` the addresses of the snapshot
-    managers whose nodes are behind a cut link.
+    managers whose nodes are behind a cut link.  ``hardware`` gives the node's current findings.
     """
 
     def __init__(
@@ -50,7 +50,9 @@ class RankMonitor:
         coordinator: CoordinatorClient,
         fail: Callable[[RankGroup, RankFailure], None],
         cut_off: Callable[[tuple[str, ...]], None] = lambda addresses: None,
+        hardware: Callable[[], tuple[HardwareFinding, ...]] = tuple,
     ) -> None:
+        self._hardware = hardware
         self._job = job
         self._config = job.config.detection
         self._node = node
@@ -215,8 +217,14 @@ class RankMonitor:
                 hangs=group.formation.hangs,
                 steps_done=observer.steps_done,
                 ended_waits=observer.ended_waits.known,
+                without_session=observer.without_session,
+                step_offset=observer.step_offset,
+                lost_gpus=self._lost_gpus() if observer.uses_gpus else (),
             )
             self._coordinator.send(report)
+
+    def _lost_gpus(self) -> tuple[str, ...]:
+        return tuple(one.device for one in self._hardware() if one.kind == "gpu_lost")
 
     def _receive(
         self, message: ProbeOrder | StackRequest | RestartOrder | TimingOrder | KnownWaits

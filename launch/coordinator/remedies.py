@@ -37,6 +37,23 @@ def remedy_note(
     return f". Rank {facts}: repair the data, or launch with numerics=skip to leave the batch out"
 
 
+def refusal_note(command: str, failures: Mapping[int, tuple[int, RankFailure]]) -> str:
+    """What to add if ftrain has refused the program under ``--attach``, before anything was saved.
+
+    ``command`` runs the job without that option.
+    """
+    causes = [one.cause for _, one in failures.values() if one.kind == FailureKind.USAGE]
+    # Without --attach, a program that starts another launcher would not be followed at all.
+    if not (command and causes) or any("ftrain launch --attach" in cause for cause in causes):
+        return ""
+    return (
+        f". Without --attach, the program runs as it is: `{command}`. That takes no snapshots, but "
+        "still names slow and hung ranks, restarts after failures and replaces lost nodes by "
+        "spares. The program then has to resume from its own checkpoints "
+        "(docs/reference/own_checkpoints.md)"
+    )
+
+
 def _memory_remedy(config: FtrainConfig, failure: RankFailure, *, skips: bool) -> str:
     update = failure.update
     smaller = "halve the batch size and double the gradient accumulation"

@@ -301,7 +301,7 @@ def _diagnosis_samples(found: DiagnosisSummary, now_s: float) -> Iterator[Sample
     yield from (("numerics_decisions_total", {"action": a.value}, actions[a]) for a in Action)
     yield "spikes_total", {}, len(found.spikes)
     yield "lost_samples", {}, sum(found.skipped.values())
-    slow = [finding.event for finding in found.stragglers]
+    slow = [finding.event for finding in found.stragglers if finding.is_trouble]
     links = {link for verdict in slow for link in verdict.links}
     of_ranks = [verdict for verdict in slow if verdict.syndrome == "noncommunication_slow"]
     ranks = sorted({rank for verdict in of_ranks for rank in verdict.ranks})

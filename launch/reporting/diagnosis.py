@@ -39,8 +39,9 @@ SYNDROMES = {
     "mismatched_collectives": "mismatched collectives",
     "silent_corruption": "silent corruption",
     "unequal_random_numbers": "unequal random numbers",
+    "uneven_load": "uneven load",
 }
-_SLOW = ("communication_slow", "noncommunication_slow")
+SLOW_SYNDROMES = ("communication_slow", "noncommunication_slow", "uneven_load")
 _NAMED_MAX = 4  # entries of a list in one line of text
 _CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 
@@ -75,7 +76,17 @@ class Finding:
     @property
     def is_slow(self) -> bool:
         """Whether it names a straggler."""
-        return self.event.syndrome in _SLOW
+        return self.event.syndrome in SLOW_SYNDROMES
+
+    @property
+    def is_trouble(self) -> bool:
+        """Whether it may be a sign of failing hardware, and not just of what the script does."""
+        return not self.event.is_wait and self.event.syndrome != "uneven_load"
+
+    @property
+    def name(self) -> str:
+        """Its kind in words."""
+        return "long wait" if self.event.is_wait else syndrome_text(self.event.syndrome)
 
 
 @dataclass(slots=True)
@@ -182,9 +193,7 @@ class DiagnosisSummary:
         numbers = numbers or StepNumbers()
         rows = {}
         if self.findings:
-            counts = Counter(
-                f"{syndrome_text(one.event.syndrome)} ({one.culprit})" for one in self.findings
-            )
+            counts = Counter(f"{one.name} ({one.culprit})" for one in self.findings)
             parts = [f"{count} × {name}" if count > 1 else name for name, count in counts.items()]
             rows["verdicts"] = _listed(parts)
         if self.quarantines:
@@ -215,7 +224,7 @@ class DiagnosisSummary:
                 earlier.event = replace(earlier.event, action="swap")
                 return
             earlier.ended_s = event.wall_s
-        if self.findings and _restarts_reported_hang(event, self.findings[-1].event):
+        if self.findings and _continues_reported_hang(event, self.findings[-1].event):
             self.findings.pop()
         nodes = [node for link in event.links for node in link] or event.nodes
         hosts = {node: host for node in nodes if (host := self.host_of(node))}
@@ -252,9 +261,9 @@ def syndrome_text(syndrome: str) -> str:
     return SYNDROMES.get(syndrome) or one_line(syndrome.replace("_", " "))
 
 
-def _restarts_reported_hang(event: VerdictEvent, before: VerdictEvent) -> bool:
+def _continues_reported_hang(event: VerdictEvent, before: VerdictEvent) -> bool:
     same = (_key(event), event.epoch, event.step) == (_key(before), before.epoch, before.step)
-    return same and (before.action, event.action) == ("report", "restart")
+    return same and before.action == "report" and (event.action == "restart" or event.is_wait)
 
 
 def script_lines(stacks: Mapping[str, str]) -> str:

@@ -30,7 +30,7 @@ from ftrain.launch.common.run_files.events import (
     read_log,
 )
 from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
-from ftrain.launch.reporting.diagnosis import Finding, Link
+from ftrain.launch.reporting.diagnosis import SLOW_SYNDROMES, Finding, Link
 from ftrain.launch.reporting.hosts import JobHosts
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES, SOURCE_NAMES
 from ftrain.launch.reporting.injected import InjectedFaults
@@ -114,7 +114,7 @@ class Verdict:
     @property
     def is_slow(self) -> bool:
         """Whether it is of a slow rank or link, and so holds for a time."""
-        return self.syndrome.endswith("slow")
+        return self.syndrome in SLOW_SYNDROMES
 
 
 @dataclass(frozen=True, slots=True)

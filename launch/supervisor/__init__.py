@@ -50,4 +50,5 @@ Commands under ``--attach``, whose own side is in ``launch/command/``:
 - ``programs.py``: decides whether the command line names the ranks' program or a command.
 - ``command.py``: runs the command once, beside the job.
 - ``found_job.py``: turns the job that the command was about to start into a launch.
+- ``without_attach.py``: the command that runs the same job without that option.
 """

@@ -17,6 +17,7 @@ from ftrain.launch.common.processes.command_channel import FoundJob, without_hoo
 from ftrain.launch.common.validation.arguments import command_text
 from ftrain.launch.common.validation.script import is_this_python
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
+from ftrain.launch.supervisor.without_attach import command_prefix
 
 _RANKS = ("launch.nproc_per_node", "launch.local_nodes", "launch.nnodes", "fleet.groups")
 _OWN_OPTIONS = ("--run-dir", "--local-nodes", "--spares", "--replica-groups", "faults")
@@ -67,6 +68,8 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     typed = request.typed
     request = parse_launch([*request.words, request.argv[0]], use_variables=False)
     ours = _keys(request)
+    environment = without_hooks(job.environment)
+    prefix = command_prefix(job.directory, environment)
     absolute: list[str] = []  # ftrain's own paths, which the job's directory must not change
     if job.directory != os.getcwd():
         from ftrain.configs.parser.compose import override_text  # resolve() has checked Hydra
@@ -77,7 +80,6 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
             if path:
                 absolute.append(f"{key}={override_text(escaped(os.path.abspath(path)))}")
         os.chdir(job.directory)
-    environment = without_hooks(job.environment)
     adopt_environment(environment)
     sys.path += filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))  # to find -m
     theirs = parse_launch([*job.options, "--", *job.argv])
@@ -92,6 +94,8 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
         overrides=(*overrides, *request.overrides, *absolute),
         notes=(*notes, *request.notes, *theirs.notes),
         user_config=request.user_config,
+        words=(*theirs.words, *request.words),
+        prefix=prefix,
         typed=typed,
         assign_node_rank=request.assign_node_rank or theirs.assign_node_rank,
         shown_ranks=request.shown_ranks or theirs.shown_ranks,

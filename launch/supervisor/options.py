@@ -105,6 +105,7 @@ class LaunchRequest:
     shown_ranks: frozenset[int] | None = None  # the local ranks that print to the terminal
     stop_signals: tuple[signal.Signals, ...] = ()  # besides those that always stop a job
     words: tuple[str, ...] = ()  # the options and overrides as they were typed
+    prefix: str = ""  # the directory and the variables that a command has given its job
     # The whole command line, also if the job was found inside another command.
     typed: TypedCommand = field(default_factory=TypedCommand)
 

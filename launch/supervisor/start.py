@@ -101,6 +101,7 @@ from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_upload
 from ftrain.launch.supervisor.user_commands import rendezvous_check
 from ftrain.launch.supervisor.waits import HostWaits, waiting
+from ftrain.launch.supervisor.without_attach import without_attach
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED
@@ -787,6 +788,8 @@ def _job(
 def _typed_command(request: LaunchRequest, config: FtrainConfig) -> TypedCommand:
     """A fleet's own groups have a command line that the user has never seen."""
     typed = TypedCommand() if config.fleet.directory else request.typed
+    if config.launch.attach and not config.fleet.numbers:  # replica groups need a Session
+        typed = dataclasses.replace(typed, without_attach=without_attach(request))
     return dataclasses.replace(typed, digests=command_digests(request.argv[1:]))
 
 

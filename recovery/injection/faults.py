@@ -119,7 +119,7 @@ WITH_DURATION = (
 _COORDINATOR_KILLS = (FaultKind.COORDINATOR, FaultKind.FLEET_COORDINATOR)
 # These occur at a fixed place in the step, whatever the phase.
 _FIXED_PLACE = (*SLOWDOWNS, FaultKind.HUNG_LOADER, FaultKind.BIT_FLIP, *NUMERICAL_FAULTS)
-NEED_SESSION = (FaultKind.GIL_HANG, FaultKind.SKIP_COLLECTIVE, *_FIXED_PLACE)
+NEED_SESSION = (FaultKind.SKIP_COLLECTIVE, FaultKind.BIT_FLIP, *NUMERICAL_FAULTS)
 _KINDS_BY_KEY = {
     "duration_s": WITH_DURATION,
     "factor": (*SLOWDOWNS, *SLOW_PROCESSES, FaultKind.SPIKE),
@@ -478,7 +478,9 @@ def fire_in_rank(kind: FaultKind, argument: int = 0) -> None:
     elif kind is FaultKind.EXCEPTION:
         raise InjectedFault("this exception was asked for by faults.kind=exception")
     elif kind is FaultKind.GIL_HANG:
-        ctypes.PyDLL(None).sleep(argument or _HANG_S)
+        left_s = argument or _HANG_S
+        while left_s:  # the signal that asks for the rank's stack ends a sleep
+            left_s = ctypes.PyDLL(None).sleep(left_s)
     elif kind is FaultKind.OOM:
         _exhaust_memory(argument or OOM_ALLOWANCE_BYTES)
     elif kind is not FaultKind.SKIP_COLLECTIVE:

@@ -99,6 +99,10 @@ class EndedWaits:
         for kind in [kind for kind, (_, before) in waits.items() if steps_done > before]:
             self.merge([(kind, waits.pop(kind)[0])])
 
+    def longest_s(self, kind: str) -> float:
+        """The longest wait of this kind that has ended; 0 if none has."""
+        return self._ended_s.get(kind, 0.0)
+
     def is_usual(self, kind: str, seconds: float) -> bool:
         """Whether a wait of about this length has ended before, so that it needs no report."""
         return seconds <= _USUAL_MARGIN * self._ended_s.get(kind, 0.0)
@@ -110,6 +114,16 @@ class EndedWaits:
         allowed = Timeout(round(WAIT_MARGIN * ended_s, 1), setting)
         allowed = min(allowed, Timeout.of(config, "user_stall_s"))
         return allowed if allowed.seconds > timeout.seconds else timeout
+
+
+def hang_timeout_s(config: DetectionConfig, step_s: float, without_session: bool = False) -> float:
+    """The hang timeout for a median step of ``step_s``, which is 0 while it is unknown.
+
+    A script without a Session may never show a step, however long its steps are.
+    """
+    if without_session and not step_s:
+        return max(config.hang_s, config.user_warn_s)
+    return max(config.hang_s, config.hang_steps * step_s)
 
 
 def may_be_warming_up(hangs: EarlierHangs, step: int, first_step: bool) -> bool:

@@ -319,6 +319,12 @@ class VerdictEvent(TextEvent, frozen=True, kw_only=True, tag="verdict"):
     step: int = 0  # since which it holds
     evidence: dict[str, Any] = field(default_factory=dict)
     stacks: dict[str, str] = field(default_factory=dict)  # by rank
+    notified: bool = True  # False: it was only printed
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether it names a wait in a script without a Session, which may be intended."""
+        return self.evidence.get("proven") is False
 
 
 class StallData(Struct, frozen=True):

@@ -66,4 +66,5 @@ def verdict_event(
         step=found.step,
         evidence=found.evidence,
         stacks=stacks,
+        notified=found.notify,
     )

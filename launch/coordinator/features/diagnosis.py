@@ -51,7 +51,9 @@ _SLOW_ADVICE = {
         ". If it lasts, check that node's storage, GPU clocks and other processes"
     ),
     Syndrome.COMMUNICATION_SLOW: ". If it lasts, check the network of the nodes involved",
+    Syndrome.UNEVEN_LOAD: ". Another node would not help: balance the routing, or move experts",
 }
+_NO_SNAPSHOT = "the script has no Session, so the job would go back to its own checkpoint"
 
 
 class JobDiagnosis(JobFeature):
@@ -238,7 +240,8 @@ class JobDiagnosis(JobFeature):
             in_setup = found.evidence.get("phase") == "starting"
             when = "in the set-up" if in_setup else f"at step {found.step}"
             when = "after that" if "collectives" in found.evidence else when
-            text = f"hang {when}: {places} (stacks: ftrain report --html)"
+            what = "wait" if found.evidence.get("proven") is False else "hang"
+            text = f"{what} {when}: {places} (stacks: ftrain report --html)"
             self._show(Notice("verdict", text, {}))
 
     async def _read_stacks(self, epoch: int, ranks: tuple[int, ...]) -> dict[str, str]:
@@ -274,9 +277,13 @@ class JobDiagnosis(JobFeature):
         # A slowdown is swapped only if it still lasts at its first report, ten seconds on.
         if lost.ended or self._config.stragglers != "swap" or found.location is Location.UNKNOWN:
             return
+        if found.syndrome is Syndrome.UNEVEN_LOAD:
+            return
         epoch = self._rules.epoch
         node = found.nodes[-1]
-        why_not = self._swap(node, epoch, found.text)
+        why_not = _NO_SNAPSHOT
+        if not self._rules.without_session:
+            why_not = self._swap(node, epoch, found.text)
         if not why_not:
             self._announce(epoch, found, "swap", {})
         elif (epoch, node) not in self._refused_swaps:

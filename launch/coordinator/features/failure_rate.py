@@ -172,7 +172,7 @@ class JobFailureRate(JobFeature):
 def _troubles(launch: LaunchSummary) -> Counter[str]:
     """Count each verdict, hardware finding and lapse under a name, and the failed audits."""
     found = launch.account.diagnosis
-    verdicts = (finding.event for finding in found.findings)
+    verdicts = (finding.event for finding in found.findings if finding.is_trouble)
     counts = Counter(f"verdict {one.syndrome} {one.ranks} {one.links}" for one in verdicts)
     for (node, finding), count in found.hardware_counts.items():
         counts[f"hardware {node} {finding!r}"] = count

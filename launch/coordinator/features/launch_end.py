@@ -14,7 +14,7 @@ from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.records import RunRecords
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.last_line import last_line, left_behind_note, log_note
-from ftrain.launch.coordinator.remedies import remedy_note
+from ftrain.launch.coordinator.remedies import refusal_note, remedy_note
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.records import (
@@ -80,6 +80,8 @@ class LaunchEnd(JobFeature):
             job.log.steps.keep(text)
         failures = job.features[FirstCause].newest_failures
         text += remedy_note(job.spec.config, end, failures)
+        if code and hard.durable is None:
+            text += refusal_note(job.spec.command.without_attach, failures)
         text += log_note(job.spec, end, failures)
         text += left_behind_note(job.log.summary)
         summary = self._summary()

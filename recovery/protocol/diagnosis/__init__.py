@@ -18,11 +18,14 @@ Hangs:
 - ``collective_counts.py``: finds the step in which the ranks' numbers of collectives diverged.
 - ``backend_timeouts.py``: names the ranks that never entered a collective that timed out.
 - ``retries.py``: gives a collective the time for which NCCL retries.
+- ``without_session.py``: restarts a script without a Session only on proof, and names its waits.
+- ``wait_reports.py``: decides when those are reported and notified.
 
 Slowness and corruption:
 
 - ``stragglers.py``: finds ranks that keep taking longer than their peers.
 - ``intermittent.py``: finds a rank that is slow in only some steps.
+- ``uneven_load.py``: finds a rank that is late because it is sent more work.
 - ``transfers.py``: notices that collectives have become slow.
 - ``links.py``: locates a network fault in the matrix of delays between nodes.
 - ``corruption.py``: names the replica that differs, by a vote over digests.

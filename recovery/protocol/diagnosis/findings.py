@@ -13,7 +13,7 @@ _NAMES_MAX = 8
 
 
 class Syndrome(StrEnum):
-    """C4's four syndromes, and three faults that are neither hangs nor slowdowns."""
+    """C4's four syndromes, and four findings that are no hung or slow hardware."""
 
     COMMUNICATION_HANG = "communication_hang"
     NONCOMMUNICATION_HANG = "noncommunication_hang"
@@ -22,6 +22,7 @@ class Syndrome(StrEnum):
     MISMATCH = "mismatched_collectives"
     CORRUPTION = "silent_corruption"
     UNEQUAL_RANDOM = "unequal_random_numbers"
+    UNEVEN_LOAD = "uneven_load"
 
 
 class Location(StrEnum):
@@ -49,6 +50,7 @@ class Diagnosis:
     evidence: dict[str, object] = field(default_factory=dict)
     failures: tuple[RankFailure, ...] = ()  # not empty: the ranks have to be restarted
     stacks_of: tuple[int, ...] = ()  # ranks whose stacks explain it, a healthy one first
+    notify: bool = True  # False: it is only printed and logged
 
 
 @dataclass(frozen=True, slots=True)

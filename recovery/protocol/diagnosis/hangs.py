@@ -73,7 +73,7 @@ class HangRules:
         if any(state.frozen for state in self.graph.stalled.values()):
             return None  # its node's watchdog reports it, and it explains every wait
         return (
-            self._mismatch()
+            self._mismatch(self.graph.waits)
             or self._stuck_gpu()
             or self._in_transit()
             or self._deadlock()
@@ -163,7 +163,7 @@ class HangRules:
             if not self._is_explained(wait, waited_s):
                 yield wait.operation.operation, waited_s, stalled[min(wait.pending)]
         ranks, waits = self._cycles()
-        if waits and not _all_awaited(waits):
+        if waits and not all_awaited(waits):
             yield _OPEN_OPERATIONS, min(map(self._waited_s, waits)), stalled[min(ranks)]
 
     def _is_explained(self, wait: Wait, waited_s: float) -> bool:
@@ -210,9 +210,9 @@ class HangRules:
     def _stalled_s(self, wait: Wait) -> float:
         return min(self.graph.stalled[rank].stalled_s for rank in wait.pending)
 
-    def _mismatch(self) -> Diagnosis | None:
+    def _mismatch(self, waits: Iterable[Wait]) -> Diagnosis | None:
         """Find unequal calls in any phase.  Outside the steps, async ones may just be abandoned."""
-        for wait in self.graph.waits:
+        for wait in waits:
             if not (odd := wait.odd_ranks()):
                 continue
             awaited = any(one.awaited for one in wait.pending.values())
@@ -323,20 +323,24 @@ class HangRules:
                 continue
             if not self.probed and (self.probes_longer or waited_s < 2 * self.timeout_s):
                 continue
-            what = f"{wait.name} has not completed for {waited_s:.1f} s ({timeout.setting})"
-            fault = self.link_fault
-            if fault is None or not fault.cut:
-                text = f"{what}, although {self._name(wait.members)} have all entered it"
-                if wait.presumed:
-                    text += ", unless a GPU is stuck just before it"
-                found = self._restart(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
-                return replace(found, location=Location.UNKNOWN)
-            text = f"{fault.name} is cut: {what}"
-            nodes = set(fault.nodes)
-            ranks = [rank for rank, node in self.node_of.items() if node in nodes]
-            found = self._restart(Syndrome.COMMUNICATION_HANG, ranks, text, wait)
-            return replace(found, location=fault.location, links=fault.links, nodes=fault.nodes)
+            return self._transit_verdict(wait, timeout)
         return None
+
+    def _transit_verdict(self, wait: Wait, timeout: Timeout) -> Diagnosis:
+        waited_s = self._in_transit_s(wait)
+        what = f"{wait.name} has not completed for {waited_s:.1f} s ({timeout.setting})"
+        fault = self.link_fault
+        if fault is None or not fault.cut:
+            text = f"{what}, although {self._name(wait.members)} have all entered it"
+            if wait.presumed:
+                text += ", unless a GPU is stuck just before it"
+            found = self._restart(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
+            return replace(found, location=Location.UNKNOWN)
+        text = f"{fault.name} is cut: {what}"
+        nodes = set(fault.nodes)
+        ranks = [rank for rank, node in self.node_of.items() if node in nodes]
+        found = self._restart(Syndrome.COMMUNICATION_HANG, ranks, text, wait)
+        return replace(found, location=fault.location, links=fault.links, nodes=fault.nodes)
 
     def _in_transit_s(self, wait: Wait) -> float:
         stalled_s = min(self.graph.stalled[rank].stalled_s for rank in wait.members)
@@ -394,7 +398,7 @@ class HangRules:
     def _deadlock(self) -> Diagnosis | None:
         ranks, waits = self._cycles()
         timeout = self._hang
-        if self.timeout_s and not _all_awaited(waits):
+        if self.timeout_s and not all_awaited(waits):
             # A rank may be computing meanwhile, or compiling.
             compiles = any(s.first_step and s.idle_s < 1 for s in self.graph.stalled.values())
             least = self._timeout("user_stall_s" if compiles else "user_warn_s")
@@ -405,6 +409,9 @@ class HangRules:
             return None
         if any(wait.presumed for wait in waits) and self._another_may_proceed(ranks):
             return None
+        return self._cycle_verdict(ranks, waits, timeout)
+
+    def _cycle_verdict(self, ranks: set[int], waits: list[Wait], timeout: Timeout) -> Diagnosis:
         steps = "; ".join(
             f"{self._name(ranks & w.pending.keys())} in {w.name} for {self._name(w.absent & ranks)}"
             for w in waits[:4]
@@ -462,6 +469,13 @@ class HangRules:
     def _restart(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, wait: Wait
     ) -> Diagnosis:
+        kind = FailureKind.DESYNC if syndrome is Syndrome.MISMATCH else FailureKind.STALL
+        failures = failures_of(kind, ranks, text, self.node_of)
+        return replace(self._about(syndrome, ranks, text, wait), failures=failures)
+
+    def _about(
+        self, syndrome: Syndrome, ranks: Collection[int], text: str, wait: Wait
+    ) -> Diagnosis:
         evidence: dict[str, object] = {
             "operation": wait.operation.operation,
             "sequence": wait.sequence,
@@ -471,9 +485,7 @@ class HangRules:
             "absent": sorted(wait.absent),
             "waited_s": round(self._stalled_s(wait), 3),
         }
-        found = self._diagnosis(syndrome, ranks, text, evidence)
-        kind = FailureKind.DESYNC if syndrome is Syndrome.MISMATCH else FailureKind.STALL
-        return replace(found, failures=failures_of(kind, ranks, text, self.node_of))
+        return self._diagnosis(syndrome, ranks, text, evidence)
 
     def _diagnosis(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, evidence: dict[str, object]
@@ -498,7 +510,8 @@ class HangRules:
         return name_ranks(ranks, self.node_of)
 
 
-def _all_awaited(waits: Iterable[Wait]) -> bool:
+def all_awaited(waits: Iterable[Wait]) -> bool:
+    """Whether each rank is known to be waiting for its operation."""
     return all(one.awaited for wait in waits for one in wait.pending.values())
 
 

@@ -68,7 +68,7 @@ class IdleRules:
             return None
         if any(s.phase is Phase.RESTORING and not (s.waiting_s or s.exited) for s in ranks):
             return None  # it explains every wait, and its node's watchdog judges it
-        waiting, idle = _split([state for state in ranks if not state.exited])
+        waiting, idle = split_waiting([state for state in ranks if not state.exited])
         if not waiting or not idle or not all(map(_may_be_hung, idle)):
             return None
         config, first = self._config, idle[0]
@@ -179,7 +179,7 @@ class IdleRules:
         yield LongWait(text, (*list(waiting)[:1], *others[:STACKS_MAX]))
 
 
-def _split(ranks: list[QuietRank]) -> tuple[dict[int, float], list[QuietRank]]:
+def split_waiting(ranks: list[QuietRank]) -> tuple[dict[int, float], list[QuietRank]]:
     """For how long each waiting rank has waited, and the other ranks in order.
 
     A host that has enqueued a collective on a GPU blocks at some later call, where it may spin.  So

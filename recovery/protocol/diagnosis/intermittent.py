@@ -74,7 +74,7 @@ class DelayTest:
         self._steps = 0
 
     def step(
-        self, rows: Sequence[StepTimes], expected: Mapping[int, tuple[float, float]], weight: int
+        self, rows: Sequence[StepTimes], expected: Mapping[int, Sequence[float]], weight: int
     ) -> Pattern | None:
         """Take a step of two or more ranks, with each one's expected own time and loading time."""
         *_, second, row = sorted(rows, key=lambda row: row.busy_s - expected[row.rank][0])

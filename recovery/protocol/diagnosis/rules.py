@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
 
 from ftrain.comms.protocol.diagnosis_messages import (
     KnownWaits,
@@ -17,6 +18,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
 from ftrain.comms.protocol.pacing import telemetry_interval_s
+from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.backend_timeouts import BackendTimeoutRules
 from ftrain.recovery.protocol.diagnosis.collective_counts import CollectiveCounts
@@ -34,8 +36,11 @@ from ftrain.recovery.protocol.diagnosis.links import (
 )
 from ftrain.recovery.protocol.diagnosis.stragglers import StragglerRules
 from ftrain.recovery.protocol.diagnosis.transfers import TransferRules
+from ftrain.recovery.protocol.diagnosis.uneven_load import UnevenLoadRules, has_load
 from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
-from ftrain.recovery.protocol.timeouts import EndedWaits
+from ftrain.recovery.protocol.diagnosis.wait_reports import WaitReports
+from ftrain.recovery.protocol.diagnosis.without_session import ScriptHangRules
+from ftrain.recovery.protocol.timeouts import EndedWaits, hang_timeout_s
 
 _STALE_POLLS = 6  # a node that has been silent for longer has no telemetry
 _OPEN_STEPS_MAX = 1024
@@ -101,6 +106,11 @@ class DiagnosisRules:
         """``CorruptionRules.agreement`` of the ranks that are being judged."""
         return None if self._generation is None else self._generation.corruption.agreement
 
+    @property
+    def without_session(self) -> bool:
+        """Whether the steps that are being judged are those of a script without a Session."""
+        return self._generation is not None and self._generation.without_session
+
     def node_of(self, rank: int) -> int | None:
         """The node that holds ``rank``, if it has reported."""
         return None if self._generation is None else self._generation.node_of.get(rank)
@@ -150,10 +160,10 @@ class _Generation:
             config, first.world_size, self.node_of, previous._idle if previous else None
         )
         self._backend_timeouts = BackendTimeoutRules(first.world_size, self.node_of)
-        self._open_steps: dict[int, dict[int, StepTimes]] = {}
-        self._last_step = -1
-        self._stragglers = StragglerRules(config.slow_ratio, self.node_of)
-        self._transfers = TransferRules(config.slow_ratio, self.node_of)
+        self._wait_reports = WaitReports(config, self._ended_waits)
+        self.without_session = False
+        self._step_offset = 0
+        self._forget_steps()
         self.corruption = CorruptionRules(self.node_of)
         self._counts = CollectiveCounts(first.world_size, self.node_of)
         self._judged_s = -math.inf
@@ -164,6 +174,14 @@ class _Generation:
         # A communication hang, until ranks complete a step again.
         self._open_hang: Diagnosis | None = previous._open_hang if previous else None
         self._set_up_probed_s = -math.inf
+
+    def _forget_steps(self) -> None:
+        slow_ratio = self._config.slow_ratio
+        self._open_steps: dict[int, dict[int, StepTimes]] = {}
+        self._last_step = -1
+        self._stragglers = StragglerRules(slow_ratio, self.node_of)
+        self._loads = UnevenLoadRules(slow_ratio, self.node_of)
+        self._transfers = TransferRules(slow_ratio, self.node_of)
 
     def probe_address(self, node: int) -> str:
         return self._reports[node][1].probe_address if node in self._reports else ""
@@ -191,7 +209,9 @@ class _Generation:
                 yield from self._follow_stall(rules)
             quiet = self._quiet_ranks(now_s)
             self._backend_timeouts.observe(now_s, rules.graph, quiet)
-            if (found := found or self._idle_ranks(quiet)) is None:
+            if found is None and isinstance(rules, ScriptHangRules):
+                yield from self._script_waits(now_s, rules, quiet)
+            elif (found := found or self._idle_ranks(quiet)) is None:
                 yield from self._idle.long_wait(quiet)
             yield from self._hang(found) if found is not None else ()
             stalled = self._in_transit_s > _PROBE_AT_SHARE * rules.timeout_s and not rules.probed
@@ -201,6 +221,20 @@ class _Generation:
             if not self.over and self._open_hang and due and len(quiet) == self._world_size:
                 self._set_up_probed_s = now_s
                 yield from self._probe(now_s, urgent=True)
+
+    def _script_waits(
+        self, now_s: float, rules: ScriptHangRules, quiet: list[QuietRank]
+    ) -> Iterator[Output]:
+        """Without a Session, an idle rank is restarted as ever, and other waits are reported."""
+        idle = self._idle_ranks(quiet)
+        if idle is not None and idle.failures:
+            yield from self._hang(idle)
+        elif any(state.idle_allowed for state in quiet):
+            self._wait_reports.allow(now_s)
+        elif (wait := rules.open_wait(quiet)) is not None:
+            steps_done = self._reports[self.node_of[wait.rank]][1].steps_done
+            if found := self._wait_reports.follow(now_s, wait, steps_done, idle):
+                yield found
 
     def _follow_stall(self, rules: HangRules) -> Iterator[Diagnosis]:
         """Report once that the job waits for NCCL's retries, and keep the stall's length."""
@@ -241,8 +275,12 @@ class _Generation:
     def close(self) -> Iterator[TimeLost]:
         if not self.over:
             self.over = True
-            yield from self._stragglers.close()
-            yield from self._transfers.close()
+            yield from self._end_slowdowns()
+
+    def _end_slowdowns(self) -> Iterator[TimeLost]:
+        yield from self._stragglers.close()
+        yield from self._loads.close()
+        yield from self._transfers.close()
 
     def _take(self, now_s: float, report: TelemetryReport) -> Iterator[Output]:
         if report.node not in self._reports:
@@ -263,8 +301,21 @@ class _Generation:
         if self._times_alone(report) and self._orders.is_due(now_s, self._last_step, True):
             yield TimeSteps(tuple(self._reports))
         for row in sorted(report.steps, key=lambda row: row.step):
-            if row.step > self._last_step:
+            yield from self._follow_source(row, report)
+            if row.step > self._last_step and row.without_session == self.without_session:
                 yield from self._add_step(now_s, row)
+
+    def _follow_source(self, row: StepTimes, report: TelemetryReport) -> Iterator[TimeLost]:
+        """A script may take steps of its own before it creates a Session, which counts anew."""
+        if self.without_session and not row.without_session:
+            yield from self._end_slowdowns()
+            self._forget_steps()
+            self.without_session = False
+            self._step_offset = 0
+        elif row.without_session and self._last_step < 0 and not self._open_steps:
+            self.without_session = True
+        if self.without_session:
+            self._step_offset = max(self._step_offset, report.step_offset)
 
     def _times_alone(self, report: TelemetryReport) -> bool:
         """Whether a rank has noticed a slowdown, and has been timing steps that others have not."""
@@ -283,9 +334,13 @@ class _Generation:
             self._open_hang = None
             self._open_steps = {s: rest for s, rest in self._open_steps.items() if s > row.step}
             complete = [rows[rank] for rank in sorted(rows)]
+            if self._step_offset:
+                complete = [replace(one, step=one.step + self._step_offset) for one in complete]
             yield from self._stragglers.step(complete, weight, span)
+            if has_load(complete) or self._loads.undecided:
+                yield from self._loads.step(complete, weight, span)
             yield from self._transfers.step(complete, weight, span)
-            undecided = self._stragglers.undecided or self._transfers.undecided
+            undecided = any(r.undecided for r in (self._stragglers, self._loads, self._transfers))
             if self._orders.is_due(now_s, row.step, undecided):
                 yield TimeSteps(tuple(self._reports))
         elif len(self._open_steps) > _OPEN_STEPS_MAX:
@@ -293,12 +348,15 @@ class _Generation:
 
     def _hang_rules(self, now_s: float) -> HangRules:
         config = self._config
-        stalled: dict[int, StalledRank] = {}
-        step_s = 0.0
-        for heard_s, report in (self._reports[node] for node in self._stalled_nodes):
-            if now_s - heard_s <= _STALE_POLLS * self._poll_s:
-                stalled |= {state.rank: state for state in report.stalled}
-                step_s = max(step_s, report.step_s)
+        reports = self._fresh_reports(now_s, self._stalled_nodes | self._quiet_nodes)
+        stalled = {state.rank: state for report in reports for state in report.stalled}
+        step_s = max((report.step_s for report in reports if report.stalled), default=0.0)
+        without_session = any(report.without_session for report in reports)
+        rules: Callable[..., HangRules] = HangRules
+        if without_session:
+            stalled = {rank: replace(state, phase=Phase.STEP) for rank, state in stalled.items()}
+            lost_gpus = {report.node: report.lost_gpus for report in reports if report.lost_gpus}
+            rules = partial(ScriptHangRules, lost_gpus=lost_gpus)
         graph = WaitGraph(stalled)
         self._in_transit_s = max(
             (min(stalled[r].stalled_s for r in wait.members) for wait in graph.stuck_in_transit()),
@@ -306,16 +364,16 @@ class _Generation:
         )
         # Only a probe that began during this stall says anything about it.
         fresh = self._probes.finished_began_s >= now_s - self._in_transit_s
-        return HangRules(
+        return rules(
             config,
             graph,
             self.node_of,
-            max(config.hang_s, config.hang_steps * step_s),
+            hang_timeout_s(config, step_s, without_session),
             self._probes.fault if fresh else None,
             fresh or len(self._reports) < 2,
             self._hangs,
             self._earlier_step_s,
-            max(self._counts.newest, self._last_step + 1),
+            max(self._counts.newest, self._last_step + self._step_offset + 1),
             self._world_size,
             self._ended_waits,
             step_s,
@@ -323,11 +381,14 @@ class _Generation:
         )
 
     def _quiet_ranks(self, now_s: float) -> list[QuietRank]:
+        reports = self._fresh_reports(now_s, self._quiet_nodes)
+        return [state for report in reports for state in report.quiet]
+
+    def _fresh_reports(self, now_s: float, nodes: set[int]) -> list[TelemetryReport]:
         return [
-            state
-            for heard_s, report in (self._reports[node] for node in self._quiet_nodes)
+            report
+            for heard_s, report in (self._reports[node] for node in nodes)
             if now_s - heard_s <= _STALE_POLLS * self._poll_s
-            for state in report.quiet
         ]
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:

@@ -4,6 +4,9 @@ A step is late for a rank if its own time exceeds the expected time by enough to
 by ``slow_ratio``.  Uneven work makes some steps late on every rank, so a CUSUM test decides whether
 a run of late steps is more than the other ranks' rate of late steps explains.  ``intermittent.py``
 adds the test for ranks that are late in fewer steps.
+
+Slow means slower for the same work.  A rank with a larger batch, or with more data from
+all-to-alls, is expected to take longer in proportion.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median, median_low
+from typing import NamedTuple
 
 from ftrain.comms.protocol.diagnosis_messages import StepTimes
 from ftrain.recovery.protocol.diagnosis.findings import (
@@ -39,18 +43,27 @@ _BASELINE_STEPS = (8, 64)
 _RECENT_STEPS = 32
 
 
+class Expected(NamedTuple):
+    """How long a step should take a rank."""
+
+    busy_s: float
+    loading_s: float
+    load: float = 1.0  # the factor in `busy_s` that is for more data from all-to-alls
+
+
 @dataclass(frozen=True, slots=True)
-class _Late:
+class Late:
     """By how much one step of a rank was late."""
 
     excess_s: float
     ratio: float  # of its own time to the expected time
     loading_s: float  # of the excess
     cpu_wait_s: float
+    load: float
 
 
 @dataclass(slots=True)
-class _Track:
+class Track:
     """The test's state for one rank."""
 
     late_rate: float = 0.0
@@ -63,7 +76,8 @@ class _Track:
     on_time_s: float = 0.0
     recovered_steps: int = _RECOVERED_STEPS
     verdict: Diagnosis | None = None
-    recent: deque[_Late] = field(default_factory=lambda: deque(maxlen=_RECENT_STEPS))
+    verdicts: int = 0  # so far
+    recent: deque[Late] = field(default_factory=lambda: deque(maxlen=_RECENT_STEPS))
     baseline: deque[StepTimes] = field(default_factory=lambda: deque(maxlen=_BASELINE_STEPS[1]))
 
 
@@ -73,7 +87,7 @@ class StragglerRules:
     def __init__(self, slow_ratio: float, node_of: Mapping[int, int]) -> None:
         self._margin = slow_ratio - 1
         self._node_of = node_of
-        self._tracks: dict[int, _Track] = defaultdict(_Track)
+        self._tracks: dict[int, Track] = defaultdict(Track)
         self._delay_tests: dict[int, DelayTest] = defaultdict(lambda: DelayTest(slow_ratio))
         self._steps = 0
         self._with_peers: set[int] = set()  # ranks that share their role
@@ -96,8 +110,8 @@ class StragglerRules:
         for row in rows:
             roles[row.role].append(row)
         expected = self._expected(rows, roles)
-        worst_s = max((row.busy_s - expected[row.rank][0] for row in rows), default=0.0)
-        late = {row.rank: self._lateness(row, *expected[row.rank]) for row in rows}
+        worst_s = max((row.busy_s - expected[row.rank].busy_s for row in rows), default=0.0)
+        late = {row.rank: self._lateness(row, expected[row.rank]) for row in rows}
         rates = sum(self._tracks[row.rank].late_rate for row in rows)
         self._steps += 1
         for row in rows:
@@ -111,13 +125,18 @@ class StragglerRules:
                 yield from self._test(track, row, by, chance, weight, len(rows))
             else:
                 yield from self._follow(track, track.verdict, row.total_s * steps, by)
+        yield from self._test_delays(roles, expected, weight)
+
+    def _test_delays(
+        self, roles: dict[int, list[StepTimes]], expected: dict[int, Expected], weight: int
+    ) -> Iterator[Diagnosis]:
         for role, peers in roles.items():
             if len(peers) > 1 and (
                 pattern := self._delay_tests[role].step(peers, expected, weight)
             ):
                 self._delay_tests[role].forget(rank := pattern.delays[0].rank)
                 if self._tracks[rank].verdict is None:
-                    yield self._intermittent_verdict(rank, pattern)
+                    yield self._intermittent_verdict(rank, pattern, peers[0].without_session)
 
     def close(self) -> Iterator[TimeLost]:
         """The generation has ended, and its verdicts with it."""
@@ -127,43 +146,47 @@ class StragglerRules:
 
     def _expected(
         self, rows: Sequence[StepTimes], roles: Mapping[int, list[StepTimes]]
-    ) -> dict[int, tuple[float, float]]:
+    ) -> dict[int, Expected]:
         """Each rank's expected own time and loading time: its role's, else its earlier ones."""
         expected = {}
         for peers in roles.values():
             usual = sorted(peers, key=lambda row: row.busy_s)[(len(peers) - 1) // 2]
             for row in peers if len(peers) > 1 else ():
                 scale = max(1.0, row.batch_size / usual.batch_size) if usual.batch_size else 1.0
-                expected[row.rank] = usual.busy_s * scale, usual.loading_s
+                load = max(1.0, _load(row, usual.received_bytes) / scale)
+                expected[row.rank] = Expected(usual.busy_s * scale * load, usual.loading_s, load)
         self._with_peers = set(expected)
         if len(expected) < len(rows):
-            usual_s = {row.rank: self._usual(row) for row in rows}
+            earlier = {row.rank: self._usual(row) for row in rows}
             # What slows all ranks alike, such as longer sequences, is not one rank's fault.
-            ratios = [row.busy_s / usual_s[row.rank][0] for row in rows if usual_s[row.rank][0]]
+            ratios = [row.busy_s / own_s for row in rows if (own_s := earlier[row.rank].busy_s)]
             scale = max(1.0, median_low(ratios or [1.0]))
-            expected = {r: (own * scale, load) for r, (own, load) in usual_s.items()} | expected
+            for rank in earlier.keys() - self._with_peers:
+                expected[rank] = earlier[rank]._replace(busy_s=earlier[rank].busy_s * scale)
         return expected
 
-    def _usual(self, row: StepTimes) -> tuple[float, float]:
+    def _usual(self, row: StepTimes) -> Expected:
         baseline = self._tracks[row.rank].baseline
         if len(baseline) < _BASELINE_STEPS[0]:
-            return row.busy_s, row.loading_s
-        return median(r.busy_s for r in baseline), median(r.loading_s for r in baseline)
+            return Expected(row.busy_s, row.loading_s)
+        load = _load(row, median(r.received_bytes for r in baseline)) if row.received_bytes else 1.0
+        busy_s = median(r.busy_s for r in baseline)
+        return Expected(busy_s * load, median(r.loading_s for r in baseline), load)
 
-    def _lateness(self, row: StepTimes, expected_s: float, loading_s: float) -> _Late | None:
-        excess_s = row.busy_s - expected_s
+    def _lateness(self, row: StepTimes, expected: Expected) -> Late | None:
+        excess_s = row.busy_s - expected.busy_s
         threshold_s = max(_EXCESS_S_MIN, self._margin * (row.total_s - excess_s))
         if excess_s <= threshold_s:
             return None
         starved_s = row.cpu_wait_s if excess_s - row.cpu_wait_s <= threshold_s / 2 else 0.0
-        ratio = row.busy_s / max(expected_s, 1e-6)
-        return _Late(excess_s, ratio, row.loading_s - loading_s, starved_s)
+        ratio = row.busy_s / max(expected.busy_s, 1e-6)
+        return Late(excess_s, ratio, row.loading_s - expected.loading_s, starved_s, expected.load)
 
     def _test(
         self,
-        track: _Track,
+        track: Track,
         row: StepTimes,
-        by: _Late | None,
+        by: Late | None,
         chance: float,
         weight: int,
         ranks: int,
@@ -185,12 +208,13 @@ class StragglerRules:
         elif by is not None and track.score >= needed and track.duration_s >= _DURATION_S:
             starved = median(one.cpu_wait_s for one in track.recent) > 0
             if not starved or track.duration_s >= _CPU_WAIT_DURATION_S:
+                track.verdicts += 1
                 track.verdict = self._verdict(track, row, starved)
                 track.late_rate = 0.0  # its late steps were no chance
                 yield track.verdict
 
     def _follow(
-        self, track: _Track, verdict: Diagnosis, seconds: float, by: _Late | None
+        self, track: Track, verdict: Diagnosis, seconds: float, by: Late | None
     ) -> Iterator[TimeLost]:
         track.unreported_s += seconds
         track.on_time_steps = 0 if by else track.on_time_steps + 1
@@ -204,16 +228,15 @@ class StragglerRules:
             for test in self._delay_tests.values():
                 test.forget(verdict.ranks[0])
 
-    def _verdict(self, track: _Track, row: StepTimes, starved: bool) -> Diagnosis:
+    def _verdict(self, track: Track, row: StepTimes, starved: bool) -> Diagnosis:
         excess_s = median(one.excess_s for one in track.recent)
         ratio = median(one.ratio for one in track.recent)
         loading = median(one.loading_s for one in track.recent) > excess_s / 2
-        section = "data loading" if loading else "compute"
-        than = "its peers" if row.rank in self._with_peers else "before"
+        section, where = _section(loading, row.without_session)
         why = ", because it waits for a CPU core" if starved else ""
         text = (
-            f"{name_ranks([row.rank], self._node_of)} has been {ratio:.1f}× slower than {than} "
-            f"in {section} since step {track.since_step}{why}"
+            f"{name_ranks([row.rank], self._node_of)} has been {ratio:.1f}× slower than "
+            f"{self._reference(row)}{where} since step {track.since_step}{why}"
         )
         return Diagnosis(
             syndrome=Syndrome.NONCOMMUNICATION_SLOW,
@@ -230,9 +253,14 @@ class StragglerRules:
             },
         )
 
-    def _intermittent_verdict(self, rank: int, pattern: Pattern) -> Diagnosis:
+    def _reference(self, row: StepTimes) -> str:
+        return "its peers" if row.rank in self._with_peers else "before"
+
+    def _intermittent_verdict(
+        self, rank: int, pattern: Pattern, without_session: bool
+    ) -> Diagnosis:
         track, since_step, lost_s = self._tracks[rank], pattern.delays[0].step, pattern.lost_s
-        section = "data loading" if pattern.in_loading else "compute"
+        section, where = _section(pattern.in_loading, without_session)
         steps = pattern.steps
         late_steps = min(steps, sum(one.weight for one in pattern.delays))
         ratio = pattern.duration_s / max(pattern.duration_s - lost_s, 1e-6)
@@ -241,7 +269,7 @@ class StragglerRules:
         track.recovered_steps = max(_RECOVERED_STEPS, _RECOVERED_GAPS * max(gaps))
         track.verdict = Diagnosis(
             syndrome=Syndrome.NONCOMMUNICATION_SLOW,
-            text=f"{name_ranks([rank], self._node_of)} has been slow in {section} in {late_steps} "
+            text=f"{name_ranks([rank], self._node_of)} has been slow{where} in {late_steps} "
             f"of {steps} steps since step {since_step}, which has cost {lost_s:.1f} s and made "
             f"training {ratio:.1f}× slower",
             ranks=(rank,),
@@ -259,7 +287,20 @@ class StragglerRules:
         return track.verdict
 
 
-def _reset(track: _Track) -> None:
+def _load(row: StepTimes, usual_bytes: float) -> float:
+    """How many times the usual work a step has received; at least 1."""
+    return max(1.0, row.received_bytes / max(1.0, usual_bytes))
+
+
+def _section(in_loading: bool, without_session: bool) -> tuple[str, str]:
+    """Where a rank loses its time, for the evidence and for the message."""
+    if without_session:  # nothing tells its loading from its compute
+        return "script", ""
+    section = "data loading" if in_loading else "compute"
+    return section, f" in {section}"
+
+
+def _reset(track: Track) -> None:
     track.score = track.duration_s = track.lost_s = track.unreported_s = track.on_time_s = 0.0
     track.on_time_steps, track.recovered_steps, track.verdict = 0, _RECOVERED_STEPS, None
     track.recent.clear()

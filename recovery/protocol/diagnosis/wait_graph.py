@@ -52,6 +52,14 @@ class Wait:
         """Whether a waiting rank's GPU may in truth be held up by something before it."""
         return any(one.presumed for one in self.pending.values())
 
+    @property
+    def is_nccl_barrier(self) -> bool:
+        """Whether each call is a barrier, or the all-reduce that NCCL makes of one."""
+        calls = self.pending.values()
+        return all(
+            c.operation == "barrier" or (c.operation, c.nbytes) == _NCCL_BARRIER for c in calls
+        )
+
     def odd_ranks(self) -> tuple[int, ...]:
         """The ranks whose call differs from the majority's; all of them without a majority."""
         calls = {

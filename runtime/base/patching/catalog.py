@@ -231,14 +231,25 @@ DIAGNOSIS = Feature(
     ),
     "slow ranks and hangs across nodes are not diagnosed",
     key="diagnosis",
-    changes="With several ranks: kernels on the `c10d` operators for sends and receives, "
-    "`ProcessGroup._start_coalescing` and `_end_coalescing`, to record transfers. In timed steps "
+    changes="With several ranks, from the process group's creation: kernels on the `c10d` "
+    "operators for sends and receives, `ProcessGroup._start_coalescing` and `_end_coalescing`, to "
+    "record transfers. In timed steps "
     "also kernels on the other `c10d` operators and `wait_tensor`, `Work.wait`, `get_future`, "
     "`_broadcast_coalesced` and `Stream.wait_event`; in a step with transfers, `Work.wait` and "
     "`get_future`. On a GPU, "
     "`torch.autograd._engine_run_backward`, to mark where backward begins. `capture_begin` and "
     "`capture_end` of CUDA graphs, to notice collectives in them. Two `ftrain_diagnosis` "
-    "operators measure the cost. Threads follow the GPU and sample the main thread's stack",
+    "operators measure the cost. Threads follow the GPU and sample the main thread's stack. Until "
+    "there is a Session, `_is_barrier_after_init` and `_update_default_pg` in `distributed_c10d`, "
+    "to notice the process group",
+)
+SCRIPT_DIAGNOSIS = Feature(
+    "diagnosis without a Session",
+    (
+        *_each(f"{_C10D}:", "_is_barrier_after_init _update_default_pg"),
+        "torch.distributed.fsdp._common_utils:#_fsdp_flattened",
+    ),
+    "slow and hung ranks are named only once the script has a Session",
 )
 FLIGHT_RECORDER = Feature(
     "reading torch's flight recorder",
@@ -466,8 +477,8 @@ CACHED = _optional(
 )
 STEP_COUNTER = _optional(
     "step_counter",
-    "a script without a Session shows no progress, gets no fault at a given step, and is not "
-    "stopped if it starts over",
+    "a script without a Session shows no progress, has no slow rank named, gets no fault at a "
+    "given step, and is not stopped if it starts over",
     "Step hooks on all optimizers until a Session's loop starts, to count steps",
 )
 LATE_IMPORTS = _optional(

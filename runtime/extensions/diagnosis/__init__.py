@@ -10,6 +10,7 @@ flight recorder won't do.
 Connection to the steps:
 
 - ``observer.py``, ``telemetry.py``: the observer, and its one handle on all that is recorded.
+- ``without_session.py``: drives that handle from the process group and the optimizer instead.
 
 Collectives:
 
@@ -26,6 +27,7 @@ Step times:
 
 - ``sampling.py``: chooses the steps that are timed.
 - ``step_timer.py``: splits a step into data loading, compute, waiting and the rest.
+- ``all_to_all.py``: measures the work that other ranks have routed to this one.
 
 Comparing replicas:
 

@@ -13,6 +13,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -20,6 +21,7 @@ from ftrain.checkpoint import device
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
+from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 
 _POLL_S = 0.05
 _STALLED_AFTER_NS = 200_000_000  # without progress; also the time between two probes
@@ -63,7 +65,7 @@ class GpuProgress:
         self._since_ns = self._query_began_ns = 0
         self._published_ns = time.monotonic_ns()
         self._stop = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._thread: UnlistedThread | None = None
 
     def begin_step(self) -> None:
         """Find the GPU and the stream in which the script trains."""
@@ -89,10 +91,7 @@ class GpuProgress:
                 self._since_ns = time.monotonic_ns()
             self._ahead.setdefault(stream, []).append(mark)
             if self._thread is None:
-                self._thread = threading.Thread(
-                    target=self._run, args=(stream.device,), name="ftrain-gpu", daemon=True
-                )
-                self._thread.start()
+                self._thread = UnlistedThread(partial(self._run, stream.device))
                 atexit.register(self.close)  # no CUDA call may race with the interpreter's exit
         return mark
 

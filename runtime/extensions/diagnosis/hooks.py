@@ -105,7 +105,8 @@ class CollectiveHooks:
             undo.enter_context(intercepting(self._collective_kernel, collectives=False))
             undo.callback(self._for_waits.close)
             undo.callback(self._for_timing.close)
-            self.start_timing()
+            if timer.timed:
+                self.start_timing()
             for name, around in (
                 ("_start_coalescing", self._start_coalescing),
                 ("_end_coalescing", self._end_coalescing),
@@ -178,6 +179,7 @@ class CollectiveHooks:
         recorder, timer, graph_task = self._recorder, self._timer, self._graph_task
         has_peer, is_all_reduce = operator.name in _WITH_PEER, operator.name == "allreduce_"
         is_transfer = operator.is_transfer
+        is_all_to_all = operator.operation == "all_to_all"
         counted = self._counted
         is_recorded = is_transfer or not self._only_transfers
 
@@ -189,6 +191,8 @@ class CollectiveHooks:
             peer = args[position + 1] if has_peer else -1
             if counted is not None:
                 self._tell_counted(counted, operator, group, tensors)
+            if is_all_to_all and self._in_training_thread():
+                self._add_load(args, position)
             if is_transfer and self._in_training_thread():
                 self._has_transferred = True
                 self._follow_waits()
@@ -224,6 +228,12 @@ class CollectiveHooks:
                 recorder.submitted(call, work_of(result), self._watch_backward())
 
         return wrapped(below, begin, end, self._kernel_cost, self._below)
+
+    def _add_load(self, args: tuple[Any, ...], position: int) -> None:
+        """An all-to-all of one tensor without split sizes gives every rank the same."""
+        outputs = args[1]
+        if isinstance(outputs, list) or args[position + 1]:
+            self._timer.load.add(flat(outputs), flat(args[position - 1]))
 
     def _tell_counted(
         self, counted: CountedGroups, operator: Operator, group: Any, tensors: list[torch.Tensor]

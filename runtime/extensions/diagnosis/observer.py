@@ -11,6 +11,7 @@ from ftrain.runtime.base.patching.switches import failed
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.step_timer import LOOP_PHASES
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.extensions.diagnosis.without_session import end_script_diagnosis
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
@@ -107,3 +108,11 @@ def _observe_only_rank(lifecycle: StepView) -> StepObserver | None:
     return (
         _GpuWorkObserver(lifecycle) if alone and detection.enabled and detection.diagnosis else None
     )
+
+
+@observer(Order.DIAGNOSIS + 3)
+class _TakeOverObserver(StepObserver):
+    """Ends the diagnosis of the script's set-up, also if that has failed."""
+
+    def before_restore(self) -> None:
+        end_script_diagnosis()

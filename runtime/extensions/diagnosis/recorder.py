@@ -193,6 +193,9 @@ class CollectiveRecorder:
         """Note an asynchronous operation, which the script may wait for later."""
         with self._lock:
             self._unwaited.append(operation)
+            if len(self._unwaited) > COLLECTIVES_KEPT:  # no step may end, which would release it
+                oldest = self._unwaited.pop(0)
+                oldest.wait = oldest.call
 
     def launched(self, work: Any, operations: list[GpuOperation]) -> None:
         """``work`` stands for these operations.  It is not kept, because it owns their tensors."""

@@ -27,6 +27,17 @@ def role_of(models: Mapping[str, torch.nn.Module]) -> int:
     )
 
 
+def optimizer_role(optimizer: torch.optim.Optimizer) -> int:
+    """Equal on ranks whose optimizers have parameters of the same global shapes.
+
+    FSDP1 shows each rank a flat slice of a parameter, whose length says nothing.
+    """
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    return identifier(
+        [() if getattr(one, "_fsdp_flattened", False) else tuple(one.shape) for one in parameters]
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class StartedDigest:
     """A digest whose ``result`` may be taken once the GPU's sums have ``arrived``."""

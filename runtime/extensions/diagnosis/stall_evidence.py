@@ -17,6 +17,7 @@ from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective
 from ftrain.comms.protocol.phases import Where
 from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.timeouts import hang_timeout_s
 from ftrain.runtime.base.nccl_retries import NcclRetries
 from ftrain.runtime.extensions.diagnosis import flight_recorder, wrapper
 from ftrain.runtime.extensions.diagnosis.counted_groups import CountedGroups, Counters
@@ -101,13 +102,14 @@ class StallEvidence:
 
     def _poll(self, now_s: float) -> None:
         page, config = self._page, self._config
-        position = page[Word.STEP], page[Word.PHASE]
+        position = page[Word.STEP], page[Word.COUNTED_STEP], page[Word.PHASE]
         if position != self._position:
             self._position, self._moved_s, self._moved_ns = position, now_s, time.time_ns()
             self._counters = {}
             self._withdraw()
             return
-        timeout_s = max(config.hang_s, config.hang_steps * page[Word.STEP_MEDIAN_NS] / 1e9)
+        step_s = page[Word.STEP_MEDIAN_NS] / 1e9
+        timeout_s = hang_timeout_s(config, step_s, bool(page[Word.WITHOUT_SESSION]))
         if now_s - self._moved_s < min(_WATCH_SHARE * timeout_s, _WATCH_S_MAX):
             return
         if now_s - self._watched_s < _WATCH_EVERY_S:

@@ -7,12 +7,13 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from time import monotonic_ns
 
 from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.extensions.diagnosis.all_to_all import AllToAllLoad
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
 
 _LOADING, _COMPUTE, _WAITING, _OTHER = range(4)  # in the order of StepTimes
@@ -21,6 +22,7 @@ LOOP_PHASES = frozenset((*_IN_STEP, Phase.BOUNDARY))
 _WARMUP_STEPS = 2  # they compile, allocate and connect
 _RECORD_EVERY_NS = 8_000_000  # of faster steps only every 2nd, 4th, ... is recorded
 _LATE_STEPS_MAX = 1024  # more than fit in a launch queue
+_MARKS_KEPT = 4096  # of one step, before those that the GPU has passed are added up
 
 
 @dataclass(slots=True)
@@ -33,6 +35,8 @@ class _Step:
     cpu_wait_ns: int
     batch_size: int
     routine: bool  # all ranks emit it, however short it is
+    received_bytes: int
+    gpu_spent_ns: list[int]  # in each section, before the first of `marks`
 
 
 class StepTimer:
@@ -52,7 +56,8 @@ class StepTimer:
         world_size: int = 1,
         progress: GpuProgress | None = None,
     ) -> None:
-        self._role, self._emit = role, emit
+        self.role, self._emit = role, emit
+        self.load = AllToAllLoad()
         self.timed = True
         self.on_duration: Callable[[float, float], None] = lambda step_s, overhead_s: None
         self.progress = progress or GpuProgress(TelemetryPage(-1))
@@ -66,6 +71,7 @@ class StepTimer:
         self._typical_ns = float(self._record_every_ns)
         self._phase = Phase.UNTRACKED
         self._marks: list[tuple[Mark, int]] = []
+        self._gpu_spent_ns = [0, 0, 0, 0]  # before those marks
         self._late: deque[_Step] = deque(maxlen=_LATE_STEPS_MAX)
         self._ended_ns = 0
         self._end: Mark | None = None  # of the newest step
@@ -149,8 +155,18 @@ class StepTimer:
         """Emit a timed ``step``, or keep it until the GPU has run it."""
         self._base, self._between_steps, self._waits = _LOADING, True, 0
         self._switch()
-        ended = _Step(step, self._spent_ns, self._marks, self._cpu_wait(), batch_size, routine)
+        ended = _Step(
+            step=step,
+            spent_ns=self._spent_ns,
+            marks=self._marks,
+            cpu_wait_ns=self._cpu_wait(),
+            batch_size=batch_size,
+            routine=routine,
+            received_bytes=self.load.take(),
+            gpu_spent_ns=self._gpu_spent_ns,
+        )
         self._spent_ns, self._marks = [0, 0, 0, 0], self._marks[-1:]
+        self._gpu_spent_ns = [0, 0, 0, 0]
         self._steps += 1
         self._take_duration(self._marks[0][0] if self._marks else None, overhead_s)
         if self._steps > _WARMUP_STEPS:
@@ -194,19 +210,20 @@ class StepTimer:
         while self._late and all(map(_has_passed, self._late[0].marks)):
             ended = self._late.popleft()
             marks, spent_ns = ended.marks, ended.spent_ns
-            total_ns = _gpu_ns(marks[0][0], marks[-1][0]) if marks else sum(spent_ns)
+            total_ns = sum(spent_ns)
+            if marks:
+                spent_ns = ended.gpu_spent_ns
+                total_ns = sum(spent_ns) + _gpu_ns(marks[0][0], marks[-1][0])
             self._typical_ns += (total_ns - self._typical_ns) / 8
             every = 1 << int(self._record_every_ns / max(self._typical_ns, 1.0)).bit_length()
             if ended.routine:
                 every = 1
             if ended.step % every:
                 continue
-            if marks:
-                spent_ns = [0, 0, 0, 0]
-                for (begin, section), (end, _) in pairwise(marks):
-                    spent_ns[section] += _gpu_ns(begin, end)
+            _add_sections(spent_ns, marks)
             seconds = [ns / 1e9 for ns in (*spent_ns, ended.cpu_wait_ns)]
-            self._emit([ended.step, self._role, *seconds, ended.batch_size, every])
+            work = ended.batch_size, every, ended.received_bytes
+            self._emit([ended.step, self.role, *seconds, *work])
 
     def _switch(self, mark: Mark | None = None) -> None:
         now_ns, before = monotonic_ns(), self._section
@@ -219,6 +236,14 @@ class StepTimer:
     def _mark_section(self, mark: Mark | None) -> None:
         if (mark := mark or self.progress.mark()) is not None:
             self._marks.append((mark, self._section))
+            if not len(self._marks) % _MARKS_KEPT:
+                self._release_marks()
+
+    def _release_marks(self) -> None:
+        """A step may last for hours, as when a script generates after its last update."""
+        passed = list(takewhile(_has_passed, self._marks))
+        _add_sections(self._gpu_spent_ns, passed)
+        del self._marks[: max(0, len(passed) - 1)]
 
     def _cpu_wait(self) -> int:
         before = self._cpu_wait_ns
@@ -232,6 +257,11 @@ class StepTimer:
 
 def _has_passed(marked: tuple[Mark, int]) -> bool:
     return marked[0].passed
+
+
+def _add_sections(spent_ns: list[int], marks: list[tuple[Mark, int]]) -> None:
+    for (begin, section), (end, _) in pairwise(marks):
+        spent_ns[section] += _gpu_ns(begin, end)
 
 
 def _gpu_ns(begin: Mark, end: Mark) -> int:

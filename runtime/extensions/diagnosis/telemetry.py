@@ -61,19 +61,23 @@ class RankTelemetry:
 
     If torch's flight recorder can explain a hang, only some steps are timed and no collective is
     recorded.  Otherwise all are.
+
+    ``models`` is None in a script without a Session.  It may never take a step, so none is timed
+    before :meth:`begin_timing`.
     """
 
     def __init__(
         self,
         page: TelemetryPage,
         environment: RankEnvironment,
-        models: Mapping[str, torch.nn.Module],
+        models: Mapping[str, torch.nn.Module] | None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         # Given a set of ranks: the optimizer state that snapshots store once for them.
         self.optimizer_state: Callable[[str], Iterable[torch.Tensor]] = lambda ranks: ()
         self.unequal_random: Callable[[], bool] = bool  # as in :class:`ReplicaDigest`
-        self._models, self._warn = models, warn
+        self._models, self._warn = models or {}, warn
+        self._without_session = models is None
         self._rank, self._world_size = environment.rank, environment.world_size
         config = environment.config
         every_steps = config.detection.digest_every_steps
@@ -93,7 +97,8 @@ class RankTelemetry:
             self._tables, self._rank, self._warn_of_backend, retries.of_group
         )
         self._progress = GpuProgress(page)
-        self._timer = StepTimer(role_of(models), self._add_step, self._world_size, self._progress)
+        role = role_of(self._models)
+        self._timer = StepTimer(role, self._add_step, self._world_size, self._progress)
         self.snapshot_wait = self._timer.snapshot_wait
         self._batch_size = 0
         self._digests: deque[tuple[StartedDigest, int, int]] = deque()  # with those two counts
@@ -103,6 +108,7 @@ class RankTelemetry:
         # After a recovery in place, the recorder's groups are not those of the script.
         always = config.detection.record_collectives == "always" or config.recovery.in_place
         readable = () if always else readable_backends(gpu)
+        self._timer.timed = not (readable and self._without_session)
         counted = None
         if without_entries := [name for name in readable if not has_entries(name)]:
             counted = CountedGroups(without_entries, self._progress, retries.of_group)
@@ -115,8 +121,10 @@ class RankTelemetry:
             raise
         self._evidence: StallEvidence | None = None
         self._words, self._orders = page.words, page[Word.TIMING_ORDERS]
-        until_step = _timed_until(environment, gpu) if readable else math.inf
-        self._sampler = StepSampler(config.detection.slow_ratio, until_step)
+        until_step = 0 if self._without_session else _timed_until(environment, gpu)
+        self._sampler = StepSampler(
+            config.detection.slow_ratio, until_step if readable else math.inf
+        )
         self._slowdown = self._sampler.slowdown
         self._untimed = range(0)  # the next steps, unless there is a reason to time them
         if readable:
@@ -133,18 +141,16 @@ class RankTelemetry:
     def open(
         page: TelemetryPage,
         environment: RankEnvironment,
-        models: Mapping[str, torch.nn.Module],
+        models: Mapping[str, torch.nn.Module] | None,
         warn: Callable[[str], None],
     ) -> RankTelemetry | None:
         """Start recording; None if nobody would read it, or no other rank could be compared."""
-        detection = environment.config.detection
-        wanted = detection.enabled and detection.diagnosis and environment.world_size > 1
-        if not wanted or environment.context is None or missing(DIAGNOSIS):
+        if not is_wanted(environment) or environment.context is None or missing(DIAGNOSIS):
             return None
         return RankTelemetry(page, environment, models, warn)
 
     def _add_step(self, fields: list[float]) -> None:
-        self._tables.add_step([*fields, self._slowdown.suspected])
+        self._tables.add_step([*fields, self._slowdown.suspected, self._without_session])
 
     def _warn_of_backend(self, group: Any, device: torch.device) -> None:
         name = backends(group).get(device.type, "unknown")
@@ -157,6 +163,16 @@ class RankTelemetry:
     def timed(self) -> bool:
         """Whether the current step is timed."""
         return self._timer.timed
+
+    def set_role(self, role: int) -> None:
+        """The rank is compared with those that have the same ``role``."""
+        self._timer.role = role
+
+    def begin_timing(self) -> None:
+        """Time the next step, if that is not planned already."""
+        if not self._timer.timed:
+            self._hooks.start_timing()
+            self._timer.resume()
 
     def watch_copies(self, progress: Callable[[], int]) -> None:
         """A GPU is not stalled while ``progress()``, of a snapshot's copy, keeps changing."""
@@ -260,9 +276,7 @@ class RankTelemetry:
         in_use = now_s - hooks.other_thread_s < _OTHER_THREAD_S
         if self._sampler.begin(step, now_s) or in_use:
             self._untimed = range(0)
-            if not timer.timed:
-                hooks.start_timing()
-                timer.resume()
+            self.begin_timing()
             return
         self._untimed = range(step, self._sampler.next_sample(step))
         if timer.timed:
@@ -289,6 +303,12 @@ class RankTelemetry:
         self._recorder.close()
         self._progress.close()
         self._timer.close()
+
+
+def is_wanted(environment: RankEnvironment) -> bool:
+    """Whether diagnosis is on, and the job has ranks to compare."""
+    detection = environment.config.detection
+    return detection.enabled and detection.diagnosis and environment.world_size > 1
 
 
 def _timed_until(environment: RankEnvironment, gpu: torch.device | None) -> int:

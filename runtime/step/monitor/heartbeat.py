@@ -19,6 +19,7 @@ from ftrain.runtime.base.patching.catalog import COLLECTIVE_COUNT
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.process_group import current_group
 from ftrain.runtime.step.monitor.frames import read_stack
+from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 
 _BEAT_S = 0.05
 _SAMPLE_AFTER_NS = 500_000_000  # a step younger than this is nobody's concern
@@ -98,8 +99,7 @@ class Heartbeat:
         self.polls = [one for one in (poll, *others) if one is not None]
         self._main = threading.main_thread().ident or 0
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="ftrain-heartbeat", daemon=True)
-        self._thread.start()
+        self._thread = UnlistedThread(self._run)
 
     def close(self) -> None:
         """End the thread."""
@@ -117,7 +117,7 @@ class Heartbeat:
             self._poll()
             now = time.monotonic_ns()
             page[Word.COLLECTIVES] = collectives_enqueued()
-            if now - page[Word.STEP_BEGAN_NS] > _SAMPLE_AFTER_NS:
+            if now - page[Word.STEP_BEGAN_NS] > _SAMPLE_AFTER_NS and not page[Word.WITHOUT_SESSION]:
                 page[Word.WHERE] = read_stack(self._main, place_of)
             page[Word.GIL_BEAT_NS] = now
             page[Word.GIL_BEAT] += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import faulthandler
 import time
+from functools import partial
 from types import FrameType
 
 from ftrain.checkpoint.device import cuda_in_use
@@ -17,6 +18,7 @@ from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
 from ftrain.runtime.step.monitor.frames import read_stack
 from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 
 _FRAMES_MAX = 60
 _COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
@@ -35,8 +37,7 @@ def start_sampling(context: RankContext) -> None:
     if context.formation.world_size < 2:
         return
     interval_s = max(config.poll_s, idle_interval_s(config)) / 2
-    # Unknown to `threading`, because some scripts join every thread that it lists.
-    _thread.start_new_thread(_run, (TelemetryPage(fd), _thread.get_ident(), interval_s))
+    UnlistedThread(partial(_run, TelemetryPage(fd), _thread.get_ident(), interval_s))
 
 
 @guarded(DIAGNOSIS)

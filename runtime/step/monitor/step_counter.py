@@ -26,7 +26,7 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
 from ftrain.comms.protocol.messages import ScriptStart
-from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
+from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault, poll_loader_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.base.patching.catalog import STEP_COUNTER
 from ftrain.runtime.base.patching.switches import contained, guarded
@@ -56,12 +56,17 @@ def start_counting(
     version = context.formation.restore.version
     if version is not None and not context.formation.restarts:
         _call_at_first_update(partial(on_first_update, version.step))
-    if version is None and not context.config.fleet.numbers:
+    if not has_known_session(context):
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
         _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
         _counter.on_training, _counter.were_loaded = on_training, were_loaded
         _counter.follows_training = context.formation.script_steps > 0
     return _counter
+
+
+def has_known_session(context: RankContext) -> bool:
+    """Whether the run has a state to restore or replica groups, which both need a Session."""
+    return context.formation.restore.version is not None or bool(context.config.fleet.numbers)
 
 
 def _call_at_first_update(call: Callable[[], None]) -> None:
@@ -115,6 +120,9 @@ class StepCounter:
         self.were_loaded: WereLoaded = lambda parameters: False
         self.before_training: Callable[[], None] = lambda: None  # `start` is known by then
         self.on_training: Callable[[], None] = lambda: None
+        # In the first steps, this gets each optimizer that the script calls, with its turn.
+        self.on_optimizer: Callable[[object, Optimizer], object] = lambda turn, optimizer: None
+        self.on_step: Callable[[int], object] = lambda step: None
         self._history = WeightHistory(history)
         self._holds = holds
         self._pid = os.getpid()
@@ -125,6 +133,7 @@ class StepCounter:
         self._warned = False
         self._verify = verify_plan()
         self._taken = 0  # steps of this process
+        self._polled = -1  # `_taken` when the faults of a step's beginning were last polled
         self._first_ns = 0  # when the first of them ended
         self._calls: dict[int, Callable[[], None]] = {}  # by `_taken`
         self.cleanup = contextlib.ExitStack()
@@ -169,12 +178,19 @@ class StepCounter:
     def _before(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling() or os.getpid() != self._pid or in_cuda_graph():
             return
+        is_nested = self._in_step
         self._in_step, self._is_dummy = True, self._only_creates_state(optimizer)
+        if self._taken < _SET_UP_STEPS and not (is_nested or self._is_dummy):
+            self.on_optimizer(_turn(optimizer), optimizer)
         if self._taken < _SET_UP_STEPS and not (self._reported or self._is_dummy):
             self._follow_set_up(optimizer)
         if self._holds is not None:
             self._holds.wait(self.page)
-        self._inject_fault(Phase.STEP)
+        if self._polled != self._taken and not self._is_dummy:  # a slowdown waits once in a step
+            self._polled = self._taken
+            if self.page[Word.FAULT_KIND] or self.page[Word.SLOW_LOADER_UNTIL_NS]:
+                poll_loader_fault(self.page, self.step)
+            self._inject_fault(Phase.STEP)
         self._inject_fault(Phase.OPTIMIZER)
 
     def _only_creates_state(self, optimizer: Optimizer) -> bool:
@@ -230,6 +246,7 @@ class StepCounter:
         self._publish(time.monotonic_ns())
         self._stepped = {turn}
         self._taken += 1
+        self.on_step(self.step)
         if self._taken in self._calls:
             self._calls.pop(self._taken)()
         if self._verify is not None and self._taken > self._verify.steps:
@@ -242,6 +259,7 @@ class StepCounter:
             return
         page[Word.COUNTED_STEP_NS] = (now_ns - self._first_ns) // self._taken
         page[Word.COUNTED_STEP] = self.step
+        page.record_boundary(self.step, -1, now_ns)  # an injected slowdown is sized by these times
         if not page[Word.FIRST_STEP_NS]:
             page[Word.FIRST_STEP_NS] = self._first_ns
             page.set_phase(Phase.UNTRACKED, now_ns)

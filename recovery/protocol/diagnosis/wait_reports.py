@@ -1,0 +1,89 @@
+"""Decides when a wait in a script without a Session is reported, and when it is notified.
+
+A wait that has ended by itself is the script's own, so the next one of its kind has to last twice
+as long.  Rank 0 evaluates and saves, and the set-up downloads and compiles.  Their waits are kinds
+of their own, which don't delay the report on another rank's hang in a step.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field, replace
+
+from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome
+from ftrain.recovery.protocol.diagnosis.without_session import OpenWait
+from ftrain.recovery.protocol.timeouts import WAIT_MARGIN, EndedWaits
+
+# What the user can be told about one wait.
+_NAMED, _IDLE, _NOTIFIED = "named", "idle", "notified"
+
+
+@dataclass(slots=True)
+class _Seen:
+    """The newest wait that has lasted ``user_warn_s``."""
+
+    kind: str
+    waited_s: float
+    seen_s: float
+    told: set[str] = field(default_factory=set)
+
+    def is_before(self, began_s: float) -> bool:
+        """Whether it is another wait than one that has begun at about this time."""
+        return began_s > self.seen_s - self.waited_s / 2
+
+
+class WaitReports:
+    """Follows one generation of ranks.  ``ended`` has the waits of the whole launch."""
+
+    def __init__(self, config: DetectionConfig, ended: EndedWaits) -> None:
+        self._config = config
+        self._ended = ended
+        self._seen: _Seen | None = None
+        self._allowed_s = -math.inf
+
+    def allow(self, now_s: float) -> None:
+        """A rank is inside ``ftrain.allow_idle()``, so the time until now does not count."""
+        self._allowed_s = now_s
+
+    def follow(
+        self, now_s: float, wait: OpenWait, steps_done: int, idle: Diagnosis | None
+    ) -> Diagnosis | None:
+        """The report that is due.  ``idle`` is the warning that a restart will end this wait."""
+        config = self._config
+        waited_s = min(wait.waited_s, now_s - self._allowed_s)
+        if waited_s < min(config.user_warn_s, config.user_stall_s):
+            return None
+        kind = _kind(wait.diagnosis, steps_done)
+        told = self._take(kind, waited_s, now_s)
+        self._ended.waiting(kind, waited_s, wait.rank, steps_done)
+        if waited_s < WAIT_MARGIN * self._ended.longest_s(kind):
+            return None
+        due = {_NAMED}
+        if idle is not None:
+            due.add(_IDLE)
+        if waited_s >= config.user_stall_s:
+            due.add(_NOTIFIED)
+        if not (new := due - told):
+            return None
+        told.update(new)
+        found = idle or wait.diagnosis
+        return replace(found, evidence=found.evidence | {"proven": False}, notify=_NOTIFIED in new)
+
+    def _take(self, kind: str, waited_s: float, now_s: float) -> set[str]:
+        """Returns what was told of this wait.  A new one proves that the one before has ended."""
+        before = self._seen
+        self._seen = _Seen(kind, waited_s, now_s)
+        if before is not None and before.is_before(now_s - waited_s):
+            self._ended.merge([(before.kind, before.waited_s)])
+        elif before is not None:
+            self._seen.told = before.told
+        return self._seen.told
+
+
+def _kind(found: Diagnosis, steps_done: int) -> str:
+    if not steps_done:
+        return "before the first step"
+    if found.syndrome is not Syndrome.NONCOMMUNICATION_HANG:
+        return "of all ranks"
+    return "for rank 0" if 0 in found.ranks else "for other ranks"

@@ -1,0 +1,181 @@
+"""Runs a Session's diagnosis in a script that has none, or has not created it yet.
+
+It lasts from the default process group's creation to its destruction, or until a Session takes
+over.  A step goes from one update to the next, as ``step_counter.py`` counts them.  The rank's
+phase stays one in which work may take any time, so the node's watchdog restarts nothing for it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from statistics import median
+from threading import get_ident
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS, SCRIPT_DIAGNOSIS, missing, problem
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import failed, guarded
+from ftrain.runtime.base.process_group import backends
+from ftrain.runtime.extensions.diagnosis.recorder import identifier
+from ftrain.runtime.extensions.diagnosis.replicas import optimizer_role
+from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry, is_wanted
+from ftrain.runtime.step.monitor.heartbeat import Heartbeat
+from ftrain.runtime.step.monitor.step_counter import StepCounter
+
+_ROLE_STEPS = 3  # by then each optimizer that updates in every step has done so
+_MEDIAN_STEPS = 32
+# Each step writes these, and reading a member from its enum is slow.
+_STEPS_DONE = int(Word.STEPS_DONE)
+_STEP_OFFSET = int(Word.TIMED_STEP_OFFSET)
+_OWN_WORDS = (Word.GIL_BEAT, Word.STEPS_DONE, Word.STEP_MEDIAN_NS, Word.WITHOUT_SESSION)
+
+_current: ScriptDiagnosis | None = None
+
+
+@guarded(DIAGNOSIS)
+def diagnose_script(environment: RankEnvironment, counter: StepCounter | None) -> None:
+    """Call before the script runs.  Without a ``counter``, only hangs are diagnosed."""
+    global _current
+    context = environment.context
+    if context is None or not is_wanted(environment) or not dist.is_available():
+        return
+    if missing(SCRIPT_DIAGNOSIS):
+        notice(problem(SCRIPT_DIAGNOSIS))
+        return
+    _current = ScriptDiagnosis(TelemetryPage(context.telemetry_fd), environment)
+    if counter is not None:
+        counter.on_optimizer = _current.add_optimizer
+        counter.on_step = _current.end_step
+
+
+def end_script_diagnosis() -> None:
+    """A Session takes over."""
+    global _current
+    if _current is not None:
+        _current.close()
+        _current = None
+
+
+class ScriptDiagnosis:
+    """Opens the rank's telemetry with the default process group, and tells it of the steps."""
+
+    def __init__(self, page: TelemetryPage, environment: RankEnvironment) -> None:
+        self._page = page
+        self._words = page.words
+        self._environment = environment
+        self._telemetry: RankTelemetry | None = None
+        self._heartbeat: Heartbeat | None = None
+        self._thread = 0  # that has created the process group
+        self._steps = 0  # since then
+        self._ended_ns = 0
+        self._durations_ns: deque[int] = deque(maxlen=_MEDIAN_STEPS)
+        self._median_steps = 0  # at which the median was published
+        self._roles: dict[object, int] = {}  # of the parameters of each call of `step()`
+        self._warnings: list[str] = []
+        self._patches = Patches(DIAGNOSIS)
+        # torch looks these up in its module, whichever name the script calls the public ones by.
+        self._patches.wrap(dist.distributed_c10d, "_is_barrier_after_init", self._group_created)
+        self._patches.wrap(dist.distributed_c10d, "_update_default_pg", self._default_changes)
+
+    def close(self) -> None:
+        """Remove all hooks, and leave the page as a new process has it."""
+        self._patches.close()
+        self._close_telemetry()
+
+    @guarded(DIAGNOSIS)
+    def add_optimizer(self, turn: object, optimizer: Optimizer) -> None:
+        """An optimizer is about to update.  Ranks are compared if all of their optimizers match."""
+        if self._telemetry is not None and self._steps < _ROLE_STEPS and turn not in self._roles:
+            self._roles[turn] = optimizer_role(optimizer)
+            self._telemetry.set_role(identifier(*self._roles.values()))
+
+    @guarded(DIAGNOSIS)
+    def end_step(self, step: int) -> None:
+        """The script has completed ``step`` steps, with those of its own checkpoint.
+
+        The ranks' timed steps are matched by the count of this process, because not every rank may
+        be able to tell at which step the script has resumed.
+        """
+        telemetry = self._telemetry
+        if telemetry is None or (get_ident() != self._thread and not _is_in_backward()):
+            return
+        now_ns = time.monotonic_ns()
+        self._steps += 1
+        self._words[_STEP_OFFSET] = step - self._steps
+        self._words[_STEPS_DONE] = self._steps
+        if self._steps == 1:
+            telemetry.begin_timing()
+        else:
+            self._durations_ns.append(now_ns - self._ended_ns)
+            if telemetry.timed:
+                telemetry.set_phase(Phase.BOUNDARY)
+            telemetry.end_step(self._steps, replicas_equal=False)
+            while self._warnings:
+                notice(self._warnings.pop())
+        self._ended_ns = now_ns
+        if telemetry.timed:
+            telemetry.set_phase(Phase.STEP)
+
+    def _group_created(self, original: Callable[[], int]) -> int:
+        if self._telemetry is None and self._is_the_jobs_group():
+            self._open_telemetry()
+        return original()
+
+    def _default_changes(self, original: Callable[[Any], None], group: Any) -> None:
+        self._close_telemetry()
+        original(group)
+
+    def _is_the_jobs_group(self) -> bool:
+        """A script may form a group of only some ranks, or pretend to have one."""
+        environment = self._environment
+        place = dist.get_rank(), dist.get_world_size()
+        is_fake = "fake" in backends().values()
+        return place == (environment.rank, environment.world_size) and not is_fake
+
+    def _open_telemetry(self) -> None:
+        # Warnings wait for the second step, since a Session would give them again.
+        self._telemetry = RankTelemetry.open(
+            self._page, self._environment, None, self._warnings.append
+        )
+        if self._telemetry is not None:
+            self._thread = get_ident()
+            self._page[Word.WITHOUT_SESSION] = 1
+            self._heartbeat = Heartbeat(self._page, self._telemetry.poll, self._publish)
+
+    def _close_telemetry(self) -> None:
+        telemetry = self._telemetry
+        if telemetry is None:
+            return
+        self._telemetry = None
+        self._steps = 0
+        self._roles.clear()
+        if self._heartbeat is not None:
+            self._heartbeat.close()
+        for word in _OWN_WORDS:
+            self._page[word] = 0
+        telemetry.close()
+        RankTables(self._page).forget_collectives()
+
+    def _publish(self) -> None:
+        """Called by the heartbeat thread."""
+        self._page[Word.DIAGNOSIS_FAILED] = DIAGNOSIS.key in failed
+        if self._steps != self._median_steps and self._durations_ns:
+            self._median_steps = self._steps
+            self._page[Word.STEP_MEDIAN_NS] = int(median(self._durations_ns.copy()))
+
+
+def _is_in_backward() -> bool:
+    """On a GPU, an optimizer that is fused into the backward pass runs in autograd's thread."""
+    core: Any = torch._C
+    return bool(core._current_graph_task_id() >= 0)
