@@ -2,15 +2,21 @@
 
 ``uneven`` adds what real jobs have and a detector must not mistake for a fault: batches of
 different sizes, jitter, a slow first step, evaluations on one rank, and saves.
+``no-session`` has a loop of its own, which starts over after a restart.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
+import json
+import os
 import random
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -52,6 +58,28 @@ class Batches:
         pass
 
 
+class OwnLoop:
+    """Stands in for a Session, and writes the step records that the benchmark follows."""
+
+    def __init__(self, data: Batches) -> None:
+        self._data = data
+
+    def steps(self) -> Iterator[tuple[int, torch.Tensor]]:
+        Path("steps").mkdir(exist_ok=True)
+        with open(f"steps/rank{dist.get_rank()}.jsonl", "a", buffering=1) as records:
+            for step, batch in zip(itertools.count(), self._data):
+                yield step, batch
+                record = {"step": step, "t_ns": time.monotonic_ns(), "epoch": os.getpid()}
+                records.write(f"{json.dumps(record)}\n")
+
+    def phase(self, name: str) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def save(self) -> None:
+        with tempfile.TemporaryFile() as file:
+            torch.save(torch.ones(WIDTH, WIDTH), file)
+
+
 def build(workload: str, rank: int) -> torch.nn.Module:
     """The model, or this rank's stage of it."""
     torch.manual_seed(0)
@@ -82,7 +110,7 @@ def pipeline_step(model: torch.nn.Module, work_s: float) -> None:
         dist.send(given.grad, rank - 1)
 
 
-def interruptions(session: ftrain.Session, step: int, model: torch.nn.Module) -> None:
+def interruptions(session: ftrain.Session | OwnLoop, step: int, model: torch.nn.Module) -> None:
     """Work that makes the other ranks wait for longer than the hang timeout."""
     if step == 0:
         burn(1.0 + 2 * dist.get_rank())
@@ -107,13 +135,16 @@ def main() -> None:
     parser.add_argument("--step-s", type=float, default=0.1)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--uneven", action="store_true")
+    parser.add_argument("--no-session", action="store_true")
     options = parser.parse_args()
     dist.init_process_group("gloo")
     chance = random.Random(f"{options.seed}/{dist.get_rank()}")
     model = build(options.workload, dist.get_rank())
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
     data = Batches(chance, options.uneven)
-    session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=10**7)
+    session: ftrain.Session | OwnLoop = OwnLoop(data)
+    if not options.no_session:
+        session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=10**7)
     for step, batch in session.steps():
         work_s = options.step_s * len(batch) / 8
         work_s *= chance.lognormvariate(0, 0.2 if options.uneven else 0.03)

@@ -1,7 +1,7 @@
 """What diagnosis costs the training thread: blocks with and without it take turns.
 
 ``python benchmarks/detection_overhead.py`` prints the CPU time that it adds to a collective and to
-a step, averaged over timed and untimed steps.  Beside it are the time with
+a step, averaged over timed and untimed steps.  Beside it are the time without a Session, that with
 ``detection.record_collectives=always``, that of a Python kernel that only passes each call on, and
 what ftrain itself counts.
 """
@@ -9,6 +9,7 @@ what ftrain itself counts.
 from __future__ import annotations
 
 import argparse
+import itertools
 import tempfile
 import time
 from collections.abc import Callable
@@ -16,18 +17,20 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from statistics import mean, median, stdev
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from common import Record, print_table
 
-from ftrain.comms.environment import rank_environment
+from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.collective_kernels import Kernel, Operator, intercepting, keys_below
 from ftrain.runtime.extensions.diagnosis.sampling import FIRST_STEPS, SAMPLE_EVERY
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.extensions.diagnosis.without_session import ScriptDiagnosis
 from ftrain.runtime.step.budget.hook_cost import recording_ns
 
 STEP_S, BLOCK_STEPS, WARM_UP_STEPS = 0.02, SAMPLE_EVERY, FIRST_STEPS + 1  # one sample in a block
@@ -54,6 +57,23 @@ def block(
         counted.append((recording_ns() - before_ns) / 1e9)
         time.sleep(pause_s)
     return mean(times[WARM_UP_STEPS:]), mean(counted[WARM_UP_STEPS:])
+
+
+def block_without_session(
+    body: Callable[[], None], pause_s: float, environment: RankEnvironment
+) -> float:
+    """A step's mean CPU time with the call that the step counter makes after each update."""
+    context: Any = SimpleNamespace(formation=SimpleNamespace(places=()), config=environment.config)
+    diagnosis = ScriptDiagnosis(TelemetryPage(-1), replace(environment, context=context))
+    steps = itertools.count(1)
+
+    def counted_body() -> None:
+        body()
+        diagnosis.end_step(next(steps))
+
+    with closing(diagnosis):
+        dist.destroy_process_group(dist.new_group())  # the creation of a group starts it
+        return block(counted_body, pause_s)[0]
 
 
 def empty_kernel(operator: Operator, below: Kernel) -> Kernel:
@@ -92,11 +112,12 @@ def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
     }
     records = []
     for workload, (body, pause_s, count) in workloads.items():
-        added, always, empty, counted = [], [], [], []
+        added, no_session, always, empty, counted = [], [], [], [], []
         for _ in range(pairs):
             with closing(RankTelemetry(TelemetryPage(-1), environment, {})) as telemetry:
                 with_s, counted_s = block(body, pause_s, telemetry)
             plain_s, _ = block(body, pause_s)
+            no_session.append(block_without_session(body, pause_s, environment) - plain_s)
             with closing(RankTelemetry(TelemetryPage(-1), recording, {})) as telemetry:
                 always.append(block(body, pause_s, telemetry)[0] - plain_s)
             with intercepting(empty_kernel):
@@ -106,6 +127,7 @@ def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
         figures = {
             "added_us": median(added),
             "deviation_us": stdev(added) if pairs > 1 else 0.0,
+            "without_session_us": median(no_session),
             "always_us": median(always),
             "empty_kernel_us": median(empty),
             "counted_us": median(counted),

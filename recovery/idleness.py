@@ -50,7 +50,8 @@ class IdleTracker:
 
     def _position_of(self, sample: RankSample) -> tuple[int, ...]:
         words = Word.COUNTED_STEP, Word.MAIN_COLLECTIVES, Word.MANAGER_PROGRESS, Word.GPU_WORK_DONE
-        progress = sample.phase, sample.step, sample.gpu_events, self._tables.activity
+        has_group = self._page[Word.WITHOUT_SESSION]  # the wait for its creation is over
+        progress = has_group, sample.phase, sample.step, sample.gpu_events, self._tables.activity
         return *progress, sample.alive, sample.idle_allowed, *(self._page[word] for word in words)
 
     def _measure(self, now_ns: int, clock_ns: int, sample: RankSample) -> QuietRank | None:

@@ -305,6 +305,7 @@ class Agent:
             self._coordinator.notify("warning", f"node {self._node}: {text}", once=True)
 
         def report(findings: tuple[HardwareFinding, ...]) -> None:
+            self._ranks.monitor.hardware = findings
             if findings != self._machine.report.hardware:
                 self._machine.hardware_read(findings)
                 self._driver.pump()

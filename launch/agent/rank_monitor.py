@@ -40,7 +40,7 @@ class RankMonitor:
     """Monitors one generation of ranks at a time.
 
     ``fail`` receives the failures that it finds, and ``cut_off`` the addresses of the snapshot
-    managers whose nodes are behind a cut link.  ``hardware`` gives the node's current findings.
+    managers whose nodes are behind a cut link.
     """
 
     def __init__(
@@ -50,9 +50,8 @@ class RankMonitor:
         coordinator: CoordinatorClient,
         fail: Callable[[RankGroup, RankFailure], None],
         cut_off: Callable[[tuple[str, ...]], None] = lambda addresses: None,
-        hardware: Callable[[], tuple[HardwareFinding, ...]] = tuple,
     ) -> None:
-        self._hardware = hardware
+        self.hardware: tuple[HardwareFinding, ...] = ()  # the node's current findings
         self._job = job
         self._config = job.config.detection
         self._node = node
@@ -224,7 +223,7 @@ class RankMonitor:
             self._coordinator.send(report)
 
     def _lost_gpus(self) -> tuple[str, ...]:
-        return tuple(one.device for one in self._hardware() if one.kind == "gpu_lost")
+        return tuple(one.device for one in self.hardware if one.kind == "gpu_lost")
 
     def _receive(
         self, message: ProbeOrder | StackRequest | RestartOrder | TimingOrder | KnownWaits

@@ -171,14 +171,7 @@ class RankRunner:
         self._failed_ns = 0  # when the first failure of the epoch was noticed
         self._stopped_ns = 0
         self._total_steps = self._save_step = 0
-        self.monitor = RankMonitor(
-            job,
-            self._node,
-            coordinator,
-            self._report_hang,
-            self._cut_off,
-            hardware=lambda: machine.report.hardware,
-        )
+        self.monitor = RankMonitor(job, self._node, coordinator, self._report_hang, self._cut_off)
         self._links = RankLinks(self._from_rank)
         machine.warming(True)
 

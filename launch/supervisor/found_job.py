@@ -94,7 +94,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
         overrides=(*overrides, *request.overrides, *absolute),
         notes=(*notes, *request.notes, *theirs.notes),
         user_config=request.user_config,
-        words=(*theirs.words, *request.words),
+        words=(*overrides, *request.words),
         prefix=prefix,
         typed=typed,
         assign_node_rank=request.assign_node_rank or theirs.assign_node_rank,

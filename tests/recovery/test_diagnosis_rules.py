@@ -46,7 +46,8 @@ class Job:
     def report(self, rank, **fields):
         if rank not in self.silent:
             place = {"first_rank": rank, "local_world": 1, "world_size": self.ranks}
-            fields |= {"step_s": 0.1, "probe_address": f"node{rank}:1", "hangs": self.hangs}
+            fields |= {"probe_address": f"node{rank}:1", "hangs": self.hangs}
+            fields.setdefault("step_s", 0.1)
             self.take(TelemetryReport(node=rank, epoch=self.epoch, **place, **fields))
 
     def take(self, message):

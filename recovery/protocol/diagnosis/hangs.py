@@ -81,6 +81,11 @@ class HangRules:
             or self._stalled_gpus()
         )
 
+    @property
+    def early_timeout_s(self) -> float:
+        """The time within which a cut link has to be found."""
+        return self.timeout_s
+
     def explain(self, findings: Sequence[RankFailure]) -> Diagnosis:
         """The verdict for what a node's own watchdog has found, which restarts the ranks."""
         first = findings[0]

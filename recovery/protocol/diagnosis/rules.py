@@ -214,7 +214,8 @@ class _Generation:
             elif (found := found or self._idle_ranks(quiet)) is None:
                 yield from self._idle.long_wait(quiet)
             yield from self._hang(found) if found is not None else ()
-            stalled = self._in_transit_s > _PROBE_AT_SHARE * rules.timeout_s and not rules.probed
+            probe_at_s = _PROBE_AT_SHARE * rules.early_timeout_s
+            stalled = self._in_transit_s > probe_at_s and not rules.probed
             if not self.over and (stalled or self._transfers.wants_probe):
                 yield from self._probe(now_s, urgent=stalled)
             due = now_s - self._set_up_probed_s >= _SET_UP_PROBE_S or self._probes.time_factor > 1
@@ -227,10 +228,13 @@ class _Generation:
     ) -> Iterator[Output]:
         """Without a Session, an idle rank is restarted as ever, and other waits are reported."""
         idle = self._idle_ranks(quiet)
+        self._wait_reports.note_waiting(now_s, rules.waiting_ranks(quiet))
         if idle is not None and idle.failures:
             yield from self._hang(idle)
         elif any(state.idle_allowed for state in quiet):
             self._wait_reports.allow(now_s)
+        elif self._in_transit_s and self._probes.fault is not None and self._probes.fault.cut:
+            return  # that has a verdict of its own
         elif (wait := rules.open_wait(quiet)) is not None:
             steps_done = self._reports[self.node_of[wait.rank]][1].steps_done
             if found := self._wait_reports.follow(now_s, wait, steps_done, idle):

@@ -8,6 +8,7 @@ of their own, which don't delay the report on another rank's hang in a step.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from ftrain.configs.schema import DetectionConfig
@@ -41,6 +42,11 @@ class WaitReports:
         self._ended = ended
         self._seen: _Seen | None = None
         self._allowed_s = -math.inf
+        self._waiting_s: dict[int, float] = {}  # when each rank was last seen waiting
+
+    def note_waiting(self, now_s: float, ranks: Iterable[int]) -> None:
+        """These ranks wait.  In a chain of waits, they don't answer for the time until now."""
+        self._waiting_s.update(dict.fromkeys(ranks, now_s))
 
     def allow(self, now_s: float) -> None:
         """A rank is inside ``ftrain.allow_idle()``, so the time until now does not count."""
@@ -52,6 +58,9 @@ class WaitReports:
         """The report that is due.  ``idle`` is the warning that a restart will end this wait."""
         config = self._config
         waited_s = min(wait.waited_s, now_s - self._allowed_s)
+        if wait.diagnosis.syndrome is Syndrome.NONCOMMUNICATION_HANG:
+            released_s = min(self._waiting_s.get(rank, -math.inf) for rank in wait.diagnosis.ranks)
+            waited_s = min(waited_s, now_s - released_s)
         if waited_s < min(config.user_warn_s, config.user_stall_s):
             return None
         kind = _kind(wait.diagnosis, steps_done)

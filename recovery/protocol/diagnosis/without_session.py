@@ -12,10 +12,11 @@ from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.diagnosis_messages import QuietRank
 from ftrain.comms.protocol.messages import FailureKind
-from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, failures_of
+from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome, failures_of
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules, all_awaited
 from ftrain.recovery.protocol.diagnosis.idle_ranks import split_waiting
 from ftrain.recovery.protocol.diagnosis.wait_graph import Wait
+from ftrain.recovery.protocol.timeouts import Timeout
 
 _NO_PROOF = "Nothing proves a hang, so the job continues"
 
@@ -37,12 +38,25 @@ class ScriptHangRules(HangRules):
 
     def judge(self) -> Diagnosis | None:
         """The hang that the evidence proves, or else a cut link, which is only reported."""
+        early = replace(self, timeout_s=self.early_timeout_s)
         return (
-            self._lost_gpu()
-            or self._mismatch(filter(self._cannot_complete, self.graph.waits))
+            early._lost_gpu()
+            or early._mismatch(filter(self._cannot_complete, self.graph.waits))
             or self._certain_deadlock()
-            or self._behind_cut_link()
+            or early._behind_cut_link()
         )
+
+    @property
+    def early_timeout_s(self) -> float:
+        """A cause that does not depend on the steps' length is found before a wait is reported."""
+        return min(self.timeout_s, max(self.config.hang_s, self.config.user_warn_s))
+
+    @property
+    def _hang(self) -> Timeout:
+        timeout = Timeout.of_hang(self.config, self.timeout_s)
+        if self.config.hang_s < self.timeout_s == self.config.user_warn_s:
+            return replace(timeout, setting="detection.user_warn_s")
+        return timeout
 
     def retried(self) -> None:
         """No restart waits for NCCL's retries."""
@@ -50,19 +64,22 @@ class ScriptHangRules(HangRules):
     def follow_waits(self) -> None:
         """No restart has a timeout that an earlier wait could extend."""
 
+    def waiting_ranks(self, quiet: Collection[QuietRank]) -> set[int]:
+        """The ranks that wait for others.  ``quiet`` also shows waits that are not recorded."""
+        return {*filter(self._is_waiting, self.graph.stalled), *_unrecorded_s(quiet)}
+
     def open_wait(self, quiet: Collection[QuietRank]) -> OpenWait | None:
-        """The wait that holds the job up.  ``quiet`` also shows those that are not recorded."""
+        """The wait that holds the job up."""
         waits = [w for w in self.graph.waits if any(one.awaited for one in w.pending.values())]
         waits.sort(key=self._stalled_s, reverse=True)
-        waiting_s, _ = split_waiting([state for state in quiet if not state.exited])
-        waiting = {rank for wait in waits for rank, one in wait.pending.items() if one.awaited}
-        waiting.update(waiting_s)
+        waiting = self.waiting_ranks(quiet)
         for wait in waits:
             if suspects := self.graph.missing(wait) - waiting:
                 return self._wait_for_ranks(suspects, wait)
         if found := self._wait_of_all():
             return found
         working = set(range(self.world_size)) - waiting
+        waiting_s = _unrecorded_s(quiet)
         if not waiting_s or not working:
             return None
         step = max(state.step for state in quiet)
@@ -164,14 +181,18 @@ class ScriptHangRules(HangRules):
             if wait.presumed and self._another_may_proceed(wait.members):
                 continue
             found = self._transit_verdict(wait, self._timeout("user_warn_s"))
-            if found.location is Location.UNKNOWN:  # else `judge` reports the link
-                return _unproven(found, self._in_transit_s(wait), wait.pending)
+            return _unproven(found, self._in_transit_s(wait), wait.pending)
         ranks, waits = self._cycles()
         if not waits or not all_awaited(waits):
             return None
         found = self._cycle_verdict(ranks, waits, self._timeout("user_warn_s"))
         text = found.text.removeprefix("deadlock, ")
         return _unproven(replace(found, text=text), min(map(self._stalled_s, waits)), ranks)
+
+
+def _unrecorded_s(quiet: Collection[QuietRank]) -> dict[int, float]:
+    """For how long ranks have waited, by their stacks."""
+    return split_waiting([state for state in quiet if not state.exited])[0]
 
 
 def _unproven(found: Diagnosis, waited_s: float, waiting: Collection[int]) -> OpenWait:

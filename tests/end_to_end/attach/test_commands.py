@@ -56,6 +56,24 @@ def test_a_trainer_in_a_child_process_ends_as_under_torchrun(tmp_path):
     assert launch.shown.count("prepared") == 1
 
 
+@pytest.mark.end_to_end
+def test_a_refusal_names_a_command_that_trains(tmp_path):
+    install_acme(tmp_path, version="0.9")
+    (tmp_path / "train.py").write_text(TRAIN)
+    (tmp_path / "train.sh").write_text("SETTING='a b' torchrun --nproc-per-node 2 train.py x")
+    launch = run_launch(tmp_path, "--attach", script="train.sh", code=2)
+    last = launch.shown.splitlines()[-1]
+    assert "acme 0.9 is not supported" in last
+    assert "still names slow and hung ranks" in last
+    prefix, _, words = last.split("`")[1].partition(" ftrain launch ")
+    options = {"prefix": shlex.split(prefix), "script": None, "run_dir": None, "settings": ()}
+    run_launch(tmp_path, *shlex.split(words), **options)
+    assert all(
+        (tmp_path / f"result{rank}").read_text().endswith("['x'], 'a b']") for rank in (0, 1)
+    )
+    assert '"without_session":true' in (launch.run_dir / "telemetry.jsonl").read_text()
+
+
 SHELL_SCRIPT = """
 export SETTING=$MASTER_PORT
 python -m torch.distributed.launch --nproc_per_node 2 --role mine --max_restarts 7 show.py 'a b' |

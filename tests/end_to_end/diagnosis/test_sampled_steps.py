@@ -12,18 +12,18 @@ JOB = SCRIPTS / "pytorch/counted_job.py"
 KERNEL = "ftrain.runtime.extensions.diagnosis.hooks:begin"
 
 
-def calls_of_each_step(folder, *tokens):
+def calls_of_each_step(folder, *tokens, arguments=()):
     """Of both ranks.  A busy machine is no slowdown here."""
     tokens += "--nproc-per-node=2", "detection.slow_ratio=1000"
-    with launched(folder, JOB.read_text(), *tokens) as launch:
+    with launched(folder, JOB.read_text(), *tokens, arguments=arguments) as launch:
         assert launch.wait(280) == 0
     return [json.loads((folder / f"calls-{rank}.json").read_text()) for rank in (0, 1)]
 
 
-def untimed(steps):
+def untimed(steps, first=0):
     """The steps outside the sample, once the count has shown the kernels in exactly the others."""
     timed = [number for number, calls in enumerate(steps) if KERNEL in calls]
-    assert timed == [*range(FIRST_STEPS), SAMPLE_EVERY]
+    assert timed == [*range(first, first + FIRST_STEPS), SAMPLE_EVERY]
     assert steps[SAMPLE_EVERY][KERNEL] >= 23  # DDP, FSDP2 and the script
     # Some features act once in a forward or backward pass, but none for each collective.
     with_few = [calls for number, calls in enumerate(steps) if number % 2 == 0]
@@ -42,6 +42,13 @@ def of_collectives(calls):
 def test_most_steps_of_ddp_and_fsdp2_call_no_ftrain_function_for_a_collective(tmp_path):
     for steps in calls_of_each_step(tmp_path):
         assert not any(map(of_collectives, untimed(steps)))
+
+
+@pytest.mark.end_to_end
+def test_neither_do_they_without_a_session(tmp_path):
+    """Timing begins with the first update."""
+    for steps in calls_of_each_step(tmp_path, arguments=["plain"]):
+        assert not any(map(of_collectives, untimed(steps, first=1)))
 
 
 @pytest.mark.end_to_end

@@ -6,7 +6,7 @@ import pytest
 
 from ftrain.comms.protocol.messages import FailedUpdate, FailureKind, RankFailure, Skip
 from ftrain.configs.parser.resolve import resolve
-from ftrain.launch.coordinator.remedies import remedy_note
+from ftrain.launch.coordinator.remedies import refusal_note, remedy_note
 from ftrain.recovery.protocol.membership.effects import EndJob
 
 UPDATE = FailedUpdate(Skip(20), 8)
@@ -79,3 +79,14 @@ def test_other_ends_get_no_advice():
     assert not note(replace(SAMPLE, samples=""))
     assert not note(MEMORY, code=75)
     assert not note(MEMORY, reason="node 1 was lost, and no spare came in time")
+
+
+def test_a_refusal_under_attach_names_the_command_without_it():
+    def said(command, kind=FailureKind.USAGE, cause="fp8_param_gather is not supported"):
+        return refusal_note(command, {0: (1, RankFailure(0, kind, cause, 0))})
+
+    assert "`ftrain launch a.py`" in said("ftrain launch a.py")
+    assert "still names slow and hung ranks" in said("ftrain launch a.py")
+    assert not said("")
+    assert not said("ftrain launch a.py", FailureKind.EXCEPTION)
+    assert not said("ftrain launch a.py", cause="it starts torchrun: ftrain launch --attach python")

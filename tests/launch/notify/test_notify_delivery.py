@@ -144,6 +144,7 @@ def test_only_long_waits_and_other_launches_groups_are_reported():
         events.hear("fleet", {"text": "ours", "lost": [1]})
         events.hear("fleet", {"text": "theirs", "lost": [1, 2]})
         events.hear("verdict", {"text": "slow", "syndrome": "s", "stacks": {"0": "long"}})
+        events.hear("verdict", {"text": "an evaluation", "syndrome": "s", "notified": False})
         events.hear("info", {"text": "nothing"})
         for fields in (
             wait("short", 2),

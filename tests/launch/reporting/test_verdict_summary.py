@@ -32,6 +32,21 @@ def quarantine(node, *, released=False):
     return events.QuarantineEvent(data=events.QuarantineData(node, "slow", released))
 
 
+def test_a_long_wait_counts_once_and_neither_it_nor_a_load_is_a_sign_of_trouble():
+    launch = RunSummary.of(STARTED).latest
+    wait = {"syndrome": "noncommunication_hang", "ranks": (0,), "evidence": {"proven": False}}
+    load = {"syndrome": "uneven_load", "ranks": (2,)}
+    for event in (
+        events.VerdictEvent(**wait, step=7, notified=False),
+        events.VerdictEvent(**wait, step=7),
+        events.VerdictEvent(**load),
+        events.SlowdownEvent(**load, lost_s=3),
+    ):
+        launch.add(event)
+    assert launch.account.rows(110, 0)["verdicts"] == "long wait (rank 0), uneven load (rank 2)"
+    assert not any(finding.is_trouble for finding in launch.account.diagnosis.findings)
+
+
 def test_the_end_table_names_culprits_and_its_time_adds_up():
     launch = RunSummary.of(STARTED).latest
     assert not {"verdicts", "quarantined"} & {*launch.account.rows(110, 0)}

@@ -1,6 +1,7 @@
 """How ``--attach`` reads the job that a command would start, and what it refuses."""
 
 import os
+import shlex
 import sys
 from unittest import mock
 
@@ -11,7 +12,8 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.processes.command_channel import FoundJob, with_hooks, without_hooks
 from ftrain.launch.supervisor.found_job import check_job, enter_job, misplaced_options
 from ftrain.launch.supervisor.options import parse_launch
-from ftrain.launch.supervisor.programs import command_of
+from ftrain.launch.supervisor.programs import command_of, with_command
+from ftrain.launch.supervisor.without_attach import without_attach
 
 
 def parsed(*words):
@@ -75,6 +77,41 @@ def test_the_options_of_ftrain_win_with_a_note(tmp_path, monkeypatch):
     assert (launch.nproc_per_node, launch.max_restarts) == (2, 5)
     assert launch.run_dir == str(tmp_path / "my run")
     assert request.notes == ("launch.nproc_per_node=2 applies, and not the command's 8",)
+
+
+@pytest.mark.parametrize(
+    ("typed", "command"),
+    [
+        ("--attach --nproc-per-node 2 a.py 'x y'", "--nproc-per-node 2 a.py 'x y'"),
+        ("launch.attach=true -m tool.train --api-key 12", "-m tool.train --api-key ..."),
+        ("--config-name site a.py", "--config-name site launch.attach=false a.py"),
+    ],
+)
+def test_the_command_without_attach_keeps_the_other_words(typed, command):
+    assert without_attach(parse_launch(shlex.split(typed))) == f"ftrain launch {command}"
+
+
+def test_the_command_without_attach_names_the_script_of_an_installed_command():
+    request = with_command(*parsed("--nproc-per-node=2", "pytest", "-q"))
+    script = os.path.join(os.path.dirname(sys.executable), "pytest")
+    assert without_attach(request) == f"ftrain launch --nproc-per-node=2 {script} -q"
+
+
+def test_the_command_without_attach_is_the_job_that_a_launcher_would_start(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path.parent)
+    variables = {**os.environ, "USE_FSDP": "a b", "HF_TOKEN": "hidden"}
+    options = ["--nproc-per-node=8", "--max-restarts=5", "-m"]
+    job = FoundJob(
+        options=options, argv=["a", "-x"], environment=variables, directory=str(tmp_path)
+    )
+    with mock.patch.dict(os.environ), mock.patch.object(sys, "path", list(sys.path)):
+        request = enter_job(job, *parsed("launch.nproc_per_node=2", "accelerate", "launch"))
+    before, _, words = without_attach(request).partition(" ftrain launch ")
+    assert before == f"cd {tmp_path} && env 'USE_FSDP=a b' HF_TOKEN=..."
+    again = parse_launch(shlex.split(words))
+    launch = resolve(again.overrides, None).launch
+    assert (again.argv, again.module) == (("a", "-x"), True)
+    assert (launch.nproc_per_node, launch.max_restarts, launch.attach) == (2, 5, False)
 
 
 def test_only_ftrains_own_options_are_misplaced_in_a_command():

@@ -12,7 +12,7 @@ from ftrain.runtime.extensions.diagnosis.gpu_progress import Mark
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["recorder_job.py", "sampled_job.py"])
+@pytest.mark.parametrize("name", ["recorder_job.py", "sampled_job.py", "script_job.py"])
 def test_gloo(tmp_path, name):
     job = str(Path(__file__).with_name(name))
     ranks = [Forked(job, "gloo", str(tmp_path / "store"), str(rank)) for rank in range(2)]

@@ -1,6 +1,7 @@
 """Trains a DDP and an FSDP2 model, and counts the ftrain functions that each step's body calls.
 
 Every other step makes twenty more collectives.  Each rank writes calls-RANK.json.
+With the argument ``plain`` it has no Session.
 """
 
 import json
@@ -27,7 +28,11 @@ ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=dev
 mesh = dist.device_mesh.init_device_mesh(device.type, (2,))
 fsdp = fully_shard(torch.nn.Linear(4, 4, device=device), mesh=mesh)
 optimizer = torch.optim.SGD([{"params": ddp.parameters()}, {"params": fsdp.parameters()}], 1e-3)
-session = ftrain.Session(model={"ddp": ddp, "fsdp": fsdp}, optimizer=optimizer, total_steps=STEPS)
+if "plain" in sys.argv:
+    loop = enumerate(range(STEPS))
+else:
+    models = {"ddp": ddp, "fsdp": fsdp}
+    loop = ftrain.Session(model=models, optimizer=optimizer, total_steps=STEPS).steps()
 calls, main_thread = Counter(), threading.get_ident()
 
 
@@ -50,7 +55,7 @@ if hasattr(sys, "monitoring"):
     started = sys.monitoring.events.PY_START
     sys.monitoring.register_callback(3, started, lambda *_: count(sys._getframe(1)))
 steps = []
-for step, _ in session.steps():
+for step, _ in loop:
     one = torch.ones(4, device=device)
     watch(True)
     (ddp(one) + fsdp(one)).sum().backward()

@@ -1,7 +1,8 @@
 """A trainer that ftrain doesn't know: it has no Session, and saves and resumes by itself.
 
-``plan.json`` chooses the workload, and what happens at which step.  It runs on a GPU if there is
-one.  Work is a sleep, of the host or of the GPU, so that the ranks need no cores of their own.
+``plan.json`` chooses the workload, and what happens at which step.  The files ``slow``, ``experts``
+and ``end`` change it meanwhile.  It runs on a GPU if there is one.  Work is a sleep, of the host or
+of the GPU, so that the ranks need no cores of their own.
 """
 
 import json
@@ -58,10 +59,10 @@ def evaluate(seconds):
 
 
 def export(seconds):
-    if RANK == 0:
-        for _ in range(round(10 * seconds)):
-            torch.save(torch.ones(100_000), "export.pt")
-            time.sleep(0.1)
+    end_s = time.monotonic() + seconds
+    while RANK == 0 and time.monotonic() < end_s:
+        torch.save(torch.ones(100_000), "export.pt")
+        time.sleep(0.1)
     dist.barrier()
 
 
@@ -90,13 +91,14 @@ def lose_gpu(_):
         work(3600)
 
 
-def route(experts):
-    """A mixture of experts whose router sends ``experts[r]`` of a rank's tokens to rank r."""
+def route():
+    """A mixture of experts whose router sends most tokens to rank 0."""
+    experts = [70, *[30 // (WORLD - 1)] * (WORLD - 1)]
     received = [experts[RANK]] * WORLD
     tokens = torch.ones(sum(experts), WIDTH, device=DEVICE)
     routed = torch.empty(sum(received), WIDTH, device=DEVICE)
     dist.all_to_all_single(routed, tokens, received, experts)
-    work(STEP_S * len(routed) / len(tokens))
+    work(2 * STEP_S * len(routed) / len(tokens))
     dist.all_to_all_single(tokens, routed, experts, received)
 
 
@@ -172,39 +174,40 @@ def train():
     dist.barrier()
     trainer = Pipeline() if PLAN.get("pipeline") else Sharded()
     step = trainer.load()
-    while step < PLAN["steps"] and not is_told_to_end(step):
+    ends, has_experts = orders()
+    while step < PLAN.get("steps", 10**6) and not ends:
         if event := PLAN.get("events", {}).get(str(step)):
             globals()[event[0]](event[1])
-        if "experts" in PLAN:
-            route(PLAN["experts"])
+        if has_experts:
+            route()
         is_slow = RANK == 1 and Path("slow").exists()
         trainer.compute(step, STEP_S * (5 if is_slow else 1))
         for optimizer in trainer.optimizers:
             optimizer.step()
             optimizer.zero_grad()
         step += 1
-        if step % PLAN.get("save_every", 10) == 0:
+        if step % 10 == 0:
             trainer.save(step)
+            ends, has_experts = orders()
     weights = [getattr(one, "to_local", one.detach)() for one in trainer.model.parameters()]
     Path(f"weights-{RANK}.json").write_text(json.dumps([one.tolist() for one in weights]))
 
 
-def is_told_to_end(step):
-    if step % 10:
-        return False
-    told = torch.tensor([float(Path("end").exists())] * 2, device=DEVICE)
+def orders():
+    told = torch.tensor([float(os.path.exists(name)) for name in ("end", "experts")], device=DEVICE)
     dist.all_reduce(told)
-    return bool(told[0])
+    return told.tolist()
 
 
 def main():
+    device = {}
     if ON_GPU:
         torch.cuda.set_device(DEVICE)
-    dist.init_process_group(PLAN.get("backend", "nccl" if ON_GPU else "gloo"))
+        device = {"device_id": DEVICE}
+    dist.init_process_group(PLAN.get("backend", "nccl" if ON_GPU else "gloo"), **device)
     train()
-    for thread in threading.enumerate():  # as some scripts do
-        if thread is not threading.main_thread() and "ftrain" in thread.name:
-            thread.join()
+    listed = [thread.name for thread in threading.enumerate()]  # some scripts join them all
+    assert not [name for name in listed if "ftrain" in name or "Dummy" in name], listed
     dist.destroy_process_group()
 
 

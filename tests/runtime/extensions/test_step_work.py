@@ -1,0 +1,58 @@
+"""What a timed step says about its work: the all-to-alls, and a GPU's sections."""
+
+from types import SimpleNamespace
+
+import torch
+
+from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.telemetry import TelemetryPage
+from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.extensions.diagnosis.all_to_all import AllToAllLoad
+from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
+from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
+
+
+def test_results_that_come_back_are_no_load():
+    def load(routed):
+        counted = AllToAllLoad()
+        own, theirs = torch.empty(100, 8), torch.empty(routed, 8)
+        counted.add([theirs.to(torch.float8_e4m3fn)], [own.to(torch.float8_e4m3fn)])
+        counted.add([own], [theirs])
+        counted.add([theirs], [own])  # their gradients
+        counted.add([own], [theirs])
+        nbytes = counted.take()
+        assert not counted.take()
+        return nbytes
+
+    assert [load(routed) for routed in (210, 100, 45, 0)] == [8400, 4000, 1800, 0]
+
+
+class SteadyGpu(GpuProgress):
+    """Passes each mark at once, a millisecond after the one before."""
+
+    now_ms = 0
+
+    def begin_step(self):
+        self.stream = self
+
+    def mark(self, gpu=None):
+        self.now_ms += 1
+        at_ms = self.now_ms
+        event = SimpleNamespace(at_ms=at_ms, elapsed_time=lambda later: later.at_ms - at_ms)
+        return Mark(event, self, passed=True)
+
+
+def test_a_step_of_very_many_collectives_keeps_few_events_and_all_of_its_time():
+    tables = RankTables(page := TelemetryPage(-1))
+    timer = StepTimer(0, lambda row: tables.add_step([*row, False, False]), 1, SteadyGpu(page))
+    for step, collectives in enumerate((1, 1, 10_000, 3)):
+        timer.set_phase(Phase.STEP)
+        for _ in range(collectives):
+            timer.begin_wait()
+            timer.end_wait()
+        assert len(timer._marks) < 5000
+        timer.set_phase(Phase.BOUNDARY)
+        timer.end_step(step, 0, routine=True)
+    timer.close()
+    times = [(row.compute_s, row.waiting_s) for row in tables.new_steps(0)]
+    assert times == [(10.001, 10.0), (0.004, 0.003)]
