@@ -24,7 +24,8 @@ SERIES = {
         elapsed_seconds goodput_seconds lost_seconds{cause} job_phase{phase} node_info{node,host}
         spares world_size resizes_total incidents_total{cause} gpu_errors_total{rank,error}
         restart_checks_total{outcome} restores_total{source} recovery_phase_seconds_total{phase}
-        recomputed_steps_total failed_starts_total verdicts_total{syndrome} stragglers{kind}
+        recomputed_steps_total failed_starts_total verdicts_total{syndrome}
+        notified_verdicts_total{syndrome} stragglers{kind}
         rank_slow{rank} link_delay_seconds{sender,receiver} link_probe_age_seconds
         learning_stopped numerics_decisions_total{action} spikes_total lost_samples
         quarantined_nodes node_quarantined{node} hardware_findings_total{kind}

@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: A pipeline stage was approximated instead of restored
       - alert: FtrainHang
-        expr: increase(ftrain_verdicts_total{syndrome=~".*_hang|mismatched_collectives"}[15m]) > 0
+        expr: increase(ftrain_notified_verdicts_total{syndrome=~".*_hang|mismatched_collectives"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: Diagnosis found {{ $labels.syndrome }}; ftrain report names the culprit

@@ -31,6 +31,7 @@ HELP = {
     "recomputed_steps_total": "Steps that were repeated after a restore.",
     "recovery_phase_seconds_total": "Time spent in each phase of recovery.",
     "verdicts_total": "Verdicts of diagnosis, by type of problem.",
+    "notified_verdicts_total": "Those verdicts, without long waits that are too short to notify.",
     "learning_stopped": "1 while the loss scaler skips every update.",
     "numerics_decisions_total": "Decisions about failed steps, by action.",
     "spikes_total": "Spikes of the loss or the gradient norm.",

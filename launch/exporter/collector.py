@@ -293,10 +293,12 @@ def _gpu_error_samples(incidents: Sequence[IncidentEvent]) -> Iterator[Sample]:
 
 
 def _diagnosis_samples(found: DiagnosisSummary, now_s: float) -> Iterator[Sample]:
-    counts = dict.fromkeys((*SYNDROMES, "other"), 0)
-    for finding in found.findings:
-        counts[finding.event.syndrome if finding.event.syndrome in counts else "other"] += 1
-    yield from (("verdicts_total", {"syndrome": name}, n) for name, n in counts.items())
+    notified = [finding for finding in found.findings if finding.notified]
+    for name, findings in ("verdicts_total", found.findings), ("notified_verdicts_total", notified):
+        counts = dict.fromkeys((*SYNDROMES, "other"), 0)
+        for finding in findings:
+            counts[finding.event.syndrome if finding.event.syndrome in counts else "other"] += 1
+        yield from ((name, {"syndrome": syndrome}, n) for syndrome, n in counts.items())
     actions = Counter(event.data.action for event in found.decisions)
     yield from (("numerics_decisions_total", {"action": a.value}, actions[a]) for a in Action)
     yield "spikes_total", {}, len(found.spikes)

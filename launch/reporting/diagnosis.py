@@ -64,6 +64,7 @@ class Finding:
     lost_s: float = 0.0
     ended_s: float | None = None  # Unix time; None while a slow verdict holds, and for the others
     hosts: dict[int, str] = field(default_factory=dict)  # of its nodes at the time
+    notified: bool = True  # it, or an earlier report of the same wait
 
     @property
     def culprit(self) -> str:
@@ -224,11 +225,12 @@ class DiagnosisSummary:
                 earlier.event = replace(earlier.event, action="swap")
                 return
             earlier.ended_s = event.wall_s
+        notified = event.notified
         if self.findings and _continues_reported_hang(event, self.findings[-1].event):
-            self.findings.pop()
+            notified |= self.findings.pop().notified
         nodes = [node for link in event.links for node in link] or event.nodes
         hosts = {node: host for node in nodes if (host := self.host_of(node))}
-        self.findings.append(finding := Finding(event, hosts=hosts))
+        self.findings.append(finding := Finding(event, hosts=hosts, notified=notified))
         if finding.is_slow:
             self._slow[_key(event)] = finding
 

@@ -164,6 +164,11 @@ def test_a_cut_link_is_reported_before_the_wait_that_it_causes(job, step_s, with
     found = job.only()
     assert (found.nodes, found.failures, found.notify) == ((0, 1), (), True)
     assert found.evidence["waited_s"] <= within_s
+    # The link returns, and rank 0's node is the first to say that its rank has gone on.
+    for _ in range(3):
+        job.now_s += 0.1
+        job.report(0)
+    assert job.only() == found
 
 
 def test_different_collectives_are_restarted_once_all_ranks_have_entered(job):

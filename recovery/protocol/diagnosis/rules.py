@@ -209,8 +209,9 @@ class _Generation:
                 yield from self._follow_stall(rules)
             quiet = self._quiet_ranks(now_s)
             self._backend_timeouts.observe(now_s, rules.graph, quiet)
-            if found is None and isinstance(rules, ScriptHangRules):
-                yield from self._script_waits(now_s, rules, quiet)
+            if isinstance(rules, ScriptHangRules):
+                self._wait_reports.note_waiting(now_s, rules.waiting_ranks(quiet))
+                yield from self._script_waits(now_s, rules, quiet) if found is None else ()
             elif (found := found or self._idle_ranks(quiet)) is None:
                 yield from self._idle.long_wait(quiet)
             yield from self._hang(found) if found is not None else ()
@@ -228,7 +229,6 @@ class _Generation:
     ) -> Iterator[Output]:
         """Without a Session, an idle rank is restarted as ever, and other waits are reported."""
         idle = self._idle_ranks(quiet)
-        self._wait_reports.note_waiting(now_s, rules.waiting_ranks(quiet))
         if idle is not None and idle.failures:
             yield from self._hang(idle)
         elif any(state.idle_allowed for state in quiet):

@@ -120,8 +120,9 @@ class TransferRules:
 
     def probed(self, fault: LinkFault | None, stalled: bool) -> Iterator[Diagnosis]:
         """A probe has ended; ``stalled``: the ranks are waiting for a transfer right now."""
-        from_start = self._slow_from_start
-        self._checked_start |= from_start
+        # Steps that have become slower than the first ones have those to be compared with.
+        from_start = self._slow_from_start and not self.suspect
+        self._checked_start |= self._slow_from_start
         if fault is None or self._verdict is not None:
             return
         # A link that is cut while the ranks wait becomes a hang, unless it comes back.

@@ -145,7 +145,9 @@ class ScriptHangRules(HangRules):
         evidence = found.evidence | {"absent": sorted(suspects)}
         if all(state and state.gpu_stalled_s > waited_s / 2 for state in states):
             evidence["section"] = "gpu"
-        step = min(self.graph.stalled[rank].step for rank in wait.pending)
+        # The hosts of waiting GPUs may be steps ahead.
+        states += [self.graph.stalled[rank] for rank in wait.pending]
+        step = min(state.step for state in states if state)
         return _unproven(replace(found, evidence=evidence, step=step), waited_s, wait.pending)
 
     def _unrecorded_wait(

@@ -1,4 +1,4 @@
-"""A trainer without a Session gets its slow and hung ranks named, and is restarted only on proof."""
+"""Without a Session, slow and hung ranks are named, and the ranks are restarted only on proof."""
 
 import json
 import subprocess

@@ -132,7 +132,11 @@ ALERTS = {
     "SnapshotsSkipped": ("ftrain_snapshots_skipped_total", "3x70", "0+1x70"),
     "LossNotFinite": ('ftrain_logged_value{name="loss"}', "2x70", " ".join(["NaN"] * 71)),
     "ApproximateRestore": ('ftrain_restores_total{source="checkfree"}', "0x70", "0x65 1x5"),
-    "Hang": ('ftrain_verdicts_total{syndrome="communication_hang"}', "0x30 1x40", "0x65 1x5"),
+    "Hang": (
+        'ftrain_notified_verdicts_total{syndrome="communication_hang"}',
+        "0x30 1x40",
+        "0x65 1x5",
+    ),
     "SilentCorruption": ('ftrain_verdicts_total{syndrome="silent_corruption"}', "0x70", "0x5 1x65"),
     "UnequalRandomNumbers": (
         'ftrain_verdicts_total{syndrome="unequal_random_numbers"}',

@@ -117,6 +117,7 @@ def test_metrics_have_bounded_labels(tmp_path):
             events.SpikeEvent(
                 data=events.SpikeData(step=9, rank=0, series="loss", value=9, median=1)
             ),
+            events.VerdictEvent(syndrome="noncommunication_hang", notified=False),
             *(quarantine(1), quarantine(2), quarantine(2, released=True)),
         ):
             events.write_event(log, event)
@@ -130,8 +131,16 @@ def test_metrics_have_bounded_labels(tmp_path):
         return {" ".join(one.labels[key] for key in sorted(one.labels)): one.value for one in found}
 
     counted = {name for name, count in series("verdicts_total").items() if count}
-    assert counted == {"noncommunication_slow", "communication_slow", "other"}
+    assert counted == {
+        "noncommunication_slow",
+        "communication_slow",
+        "noncommunication_hang",
+        "other",
+    }
     assert series("verdicts_total")["silent_corruption"] == 0
+    assert series("verdicts_total")["noncommunication_hang"] == 1
+    notified = series("verdicts_total") | {"noncommunication_hang": 0}
+    assert series("notified_verdicts_total") == notified
     assert series("stragglers") == {"rank": 100, "link": 1, "network": 1}
     assert len(series("rank_slow")) == len(series("link_delay_seconds")) == CULPRITS_MAX
     assert series("link_delay_seconds")["0 70"] == math.inf  # receiver, sender

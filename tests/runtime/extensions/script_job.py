@@ -92,7 +92,7 @@ def nothing_is_timed_before_the_first_update_or_after_the_group():
     dist.send(torch.ones(1), 1) if rank == 0 else dist.recv(torch.ones(1), 0)
     assert tables.groups()
     destroy_process_group()
-    assert not (is_timing() or tables.groups() or page[Word.WITHOUT_SESSION] or page[Word.GIL_BEAT])
+    assert not any((is_timing(), tables.groups(), page[Word.WITHOUT_SESSION], page[Word.GIL_BEAT]))
 
 
 def updates_in_another_thread_are_no_steps():
@@ -101,7 +101,8 @@ def updates_in_another_thread_are_no_steps():
     thread = threading.Thread(target=lambda: rows.extend(train(sgd(layers(1)))))
     thread.start()
     thread.join()
-    assert not (rows or is_timing())
+    assert not rows
+    assert not is_timing()
     destroy_process_group()
 
 
@@ -120,7 +121,7 @@ def a_session_finds_the_process_as_it_was():
     connect()
     train(sgd(layers(1)))
     diagnosis.close()
-    assert not (is_timing() or page[Word.WITHOUT_SESSION] or page[Word.STEPS_DONE])
+    assert not any((is_timing(), page[Word.WITHOUT_SESSION], page[Word.STEPS_DONE]))
     dist.new_group()
     assert not page[Word.WITHOUT_SESSION]
     destroy_process_group()
