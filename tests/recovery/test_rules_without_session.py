@@ -5,7 +5,12 @@ from dataclasses import replace
 import pytest
 from test_diagnosis_rules import SEEDS, Job, receiving, stalled, waiting
 
-from ftrain.comms.protocol.diagnosis_messages import CUT, GroupProgress, QuietRank
+from ftrain.comms.protocol.diagnosis_messages import (
+    CUT,
+    GroupProgress,
+    PendingCollective,
+    QuietRank,
+)
 from ftrain.comms.protocol.phases import Phase
 
 
@@ -127,9 +132,47 @@ def test_only_the_end_of_a_chain_of_waits_is_named_also_while_it_dissolves(job):
     assert job.only().ranks == (0,)
 
 
+def test_a_rank_that_shows_its_wait_a_little_later_is_not_named(job):
+    for poll in range(130, 170):
+        job.now_s += 0.25
+        for state in waiting(0, 2, 3) if poll > 134 else waiting(2):
+            job.report(state.rank, stalled=(replace(state, stalled_s=poll / 4),))
+    assert job.only().ranks == (1,)
+
+
+def test_a_collective_that_a_gpu_has_not_completed_is_a_wait_wherever_the_host_is(job):
+    states = waiting(0, 2, 3, awaited=False)
+    job.stall(35, *states, stalled(1, 6))
+    assert not job.verdicts
+    on_gpus = [replace(one, pending=(replace(one.pending[0], presumed=True),)) for one in states]
+    job.stall(35, *on_gpus, stalled(1, 6))
+    assert job.only().ranks == (1,)
+
+
+def test_a_wait_for_an_idle_rank_is_reported_once_although_idleness_is_measured_late(job):
+    for poll in range(2, 200):
+        job.now_s += 0.25
+        seconds, measured_s = poll / 4, max(0, poll / 4 - 6)
+        for state in (*waiting(0, 1, 3), stalled(2, 6)):
+            times = {"idle_s" if state.rank == 2 else "waiting_s": measured_s}
+            quiet = QuietRank(rank=state.rank, phase=Phase.UNTRACKED, **times)
+            job.report(state.rank, stalled=(replace(state, stalled_s=seconds),), quiet=(quiet,))
+    assert "a restart follows" in job.only().text
+
+
 def test_a_wait_that_is_not_recorded_is_named_by_the_stacks(job):
     job.quiet(35, *(QuietRank(rank=rank, waiting_s=1, step=3) for rank in (0, 1, 3)))
     assert job.told() == [((2,), 3, False)]
+
+
+@pytest.mark.parametrize(("in_torch", "named"), [((1,), (2,)), ((1, 2), (1, 2))])
+def test_a_missing_rank_inside_torch_distributed_is_excused_only_by_another(job, in_torch, named):
+    for poll in range(2, 140):
+        job.now_s += 0.25
+        for state in (*waiting(0, 3), stalled(1, 6), stalled(2, 6)):
+            quiet = (QuietRank(rank=state.rank, waiting_s=poll / 4),) * (state.rank in in_torch)
+            job.report(state.rank, stalled=(replace(state, stalled_s=poll / 4),), quiet=quiet)
+    assert job.only().ranks == named
 
 
 def test_an_idle_rank_is_still_restarted_but_its_warning_is_not_notified(job):
@@ -205,6 +248,25 @@ def test_open_collectives_in_opposite_orders_prove_nothing_while_the_ranks_may_g
     job.train(3)
     job.stall(1000, crossed(0, **fields), crossed(1, **fields))
     assert len(job.told()) == (0 if fields else 2)
+
+
+def with_open(state, group, first, size):
+    """The rank has also begun the first collective of another group, and may not wait for it."""
+    pending = PendingCollective(group, 1, "all_reduce", 64, awaited=False)
+    progress = GroupProgress(group, first, 1, size, 1, 0)
+    return replace(state, groups=(*state.groups, progress), pending=(*state.pending, pending))
+
+
+def test_a_further_open_collective_does_not_hide_a_deadlock(job):
+    job.stall(3, with_open(receiving(0, 1, idle_s=1), 5, 0, 2), receiving(1, 0, idle_s=1))
+    assert [one.rank for one in job.only().failures] == [0, 1]
+
+
+def test_a_cycle_proves_nothing_while_its_ranks_may_be_waiting_for_a_working_one():
+    job = Script(ranks=3)
+    job.train(3)
+    job.stall(1000, *(with_open(crossed(rank, idle_s=1), 5, 0, 3) for rank in (0, 1)))
+    assert job.told()
 
 
 def test_a_lost_gpu_is_restarted_only_if_its_ranks_stall(job):

@@ -235,9 +235,9 @@ class _Generation:
             self._wait_reports.allow(now_s)
         elif self._in_transit_s and self._probes.fault is not None and self._probes.fault.cut:
             return  # that has a verdict of its own
-        elif (wait := rules.open_wait(quiet)) is not None:
+        elif wait := rules.open_wait(quiet):
             steps_done = self._reports[self.node_of[wait.rank]][1].steps_done
-            if found := self._wait_reports.follow(now_s, wait, steps_done, idle):
+            if found := self._wait_reports.follow(now_s, wait, steps_done, quiet, idle):
                 yield found
 
     def _follow_stall(self, rules: HangRules) -> Iterator[Diagnosis]:

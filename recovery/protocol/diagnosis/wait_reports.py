@@ -11,13 +11,17 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from ftrain.comms.protocol.diagnosis_messages import QuietRank
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome
+from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.recovery.protocol.diagnosis.without_session import OpenWait
 from ftrain.recovery.protocol.timeouts import WAIT_MARGIN, EndedWaits
 
 # What the user can be told about one wait.
 _NAMED, _IDLE, _NOTIFIED = "named", "idle", "notified"
+_IDLE_LAG = 4  # measurements
+_SETTLED_SHARE = 1 / 6  # of user_warn_s, for which the suspects have to stay the same
 
 
 @dataclass(slots=True)
@@ -43,6 +47,8 @@ class WaitReports:
         self._seen: _Seen | None = None
         self._allowed_s = -math.inf
         self._waiting_s: dict[int, float] = {}  # when each rank was last seen waiting
+        self._suspects: tuple[int, ...] = ()
+        self._suspected_s = 0.0  # since when
 
     def note_waiting(self, now_s: float, ranks: Iterable[int]) -> None:
         """These ranks wait.  In a chain of waits, they don't answer for the time until now."""
@@ -53,10 +59,18 @@ class WaitReports:
         self._allowed_s = now_s
 
     def follow(
-        self, now_s: float, wait: OpenWait, steps_done: int, idle: Diagnosis | None
+        self,
+        now_s: float,
+        wait: OpenWait,
+        steps_done: int,
+        quiet: Iterable[QuietRank],
+        idle: Diagnosis | None,
     ) -> Diagnosis | None:
         """The report that is due.  ``idle`` is the warning that a restart will end this wait."""
         config = self._config
+        if wait.diagnosis.ranks != self._suspects:
+            self._suspects = wait.diagnosis.ranks
+            self._suspected_s = now_s
         waited_s = min(wait.waited_s, now_s - self._allowed_s)
         if wait.diagnosis.syndrome is Syndrome.NONCOMMUNICATION_HANG:
             released_s = min(self._waiting_s.get(rank, -math.inf) for rank in wait.diagnosis.ranks)
@@ -68,6 +82,12 @@ class WaitReports:
         self._ended.waiting(kind, waited_s, wait.rank, steps_done)
         if waited_s < WAIT_MARGIN * self._ended.longest_s(kind):
             return None
+        # Ranks that have held the GIL show their waits one after another.
+        is_settled = now_s - self._suspected_s >= _SETTLED_SHARE * config.user_warn_s
+        if not is_settled and waited_s < WAIT_MARGIN * config.user_warn_s:
+            return None
+        if idle is None and self._may_get_idle_warning(wait.diagnosis, quiet, waited_s):
+            return None
         due = {_NAMED}
         if idle is not None:
             due.add(_IDLE)
@@ -78,6 +98,15 @@ class WaitReports:
         told.update(new)
         found = idle or wait.diagnosis
         return replace(found, evidence=found.evidence | {"proven": False}, notify=_NOTIFIED in new)
+
+    def _may_get_idle_warning(
+        self, found: Diagnosis, quiet: Iterable[QuietRank], waited_s: float
+    ) -> bool:
+        """Idleness is measured a little later, and one report on the wait is enough."""
+        config = self._config
+        latest_s = max(config.user_warn_s, config.hang_s) + _IDLE_LAG * idle_interval_s(config)
+        idle_ranks = {state.rank for state in quiet if state.idle_s > waited_s / 2}
+        return waited_s < latest_s and idle_ranks.issuperset(found.ranks)
 
     def _take(self, kind: str, waited_s: float, now_s: float) -> set[str]:
         """Returns what was told of this wait.  A new one proves that the one before has ended."""

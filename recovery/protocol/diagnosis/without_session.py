@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from ftrain.comms.protocol.diagnosis_messages import QuietRank
+from ftrain.comms.protocol.diagnosis_messages import PendingCollective, QuietRank
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome, failures_of
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules, all_awaited
 from ftrain.recovery.protocol.diagnosis.idle_ranks import split_waiting
-from ftrain.recovery.protocol.diagnosis.wait_graph import Wait
+from ftrain.recovery.protocol.diagnosis.wait_graph import Wait, WaitGraph
 from ftrain.recovery.protocol.timeouts import Timeout
 
 _NO_PROOF = "Nothing proves a hang, so the job continues"
@@ -65,15 +65,20 @@ class ScriptHangRules(HangRules):
         """No restart has a timeout that an earlier wait could extend."""
 
     def waiting_ranks(self, quiet: Collection[QuietRank]) -> set[int]:
-        """The ranks that wait for others.  ``quiet`` also shows waits that are not recorded."""
-        return {*filter(self._is_waiting, self.graph.stalled), *_unrecorded_s(quiet)}
+        """The ranks that wait for others.  ``quiet`` also shows waits that are not recorded.
+
+        Those are known only by the stack, and a host whose GPU is stuck may be blocked anywhere in
+        torch.distributed.  So they excuse a missing rank only if another one is missing too.
+        """
+        recorded = set(filter(self._is_waiting, self.graph.stalled))
+        unrecorded = _unrecorded_s(quiet).keys() - recorded
+        missing = set[int]().union(*map(self.graph.missing, self._awaited())) - recorded
+        return recorded | (unrecorded if missing - unrecorded else unrecorded - missing)
 
     def open_wait(self, quiet: Collection[QuietRank]) -> OpenWait | None:
         """The wait that holds the job up."""
-        waits = [w for w in self.graph.waits if any(one.awaited for one in w.pending.values())]
-        waits.sort(key=self._stalled_s, reverse=True)
         waiting = self.waiting_ranks(quiet)
-        for wait in waits:
+        for wait in sorted(self._awaited(), key=self._stalled_s, reverse=True):
             if suspects := self.graph.missing(wait) - waiting:
                 return self._wait_for_ranks(suspects, wait)
         if found := self._wait_of_all():
@@ -84,6 +89,9 @@ class ScriptHangRules(HangRules):
             return None
         step = max(state.step for state in quiet)
         return self._unrecorded_wait(working, waiting_s, step)
+
+    def _awaited(self) -> list[Wait]:
+        return [w for w in self.graph.waits if any(map(_holds_up, w.pending.values()))]
 
     def _lost_gpu(self) -> Diagnosis | None:
         for node, gpus in sorted(self.lost_gpus.items()):
@@ -113,13 +121,27 @@ class ScriptHangRules(HangRules):
         return not (wait.is_nccl_barrier and any(map(self._waits_on_gpu, wait.pending)))
 
     def _certain_deadlock(self) -> Diagnosis | None:
-        ranks, waits = self._cycles()
-        if all_awaited(waits) and all(map(self._is_blocked, ranks)):
-            return self._deadlock()
+        rules = self._of_awaited_cycles()
+        ranks = rules.graph.deadlocked()
+        # Of several open operations, a rank may in truth be waiting for another one.
+        waits = {id(wait): wait for rank in ranks for wait in self.graph.waits_of(rank)}
+        others = set[int]().union(*map(self.graph.missing, waits.values())) - ranks
+        if all(map(self._is_blocked, ranks)) and not any(map(self._may_proceed, others)):
+            return rules._deadlock()
         return None
 
+    def _of_awaited_cycles(self) -> ScriptHangRules:
+        """These rules, on a graph whose cycles have no operation that a rank has only begun."""
+        if all_awaited(self._cycles()[1]):
+            return self
+        stalled = {
+            rank: replace(state, pending=tuple(one for one in state.pending if one.awaited))
+            for rank, state in self.graph.stalled.items()
+        }
+        return replace(self, graph=WaitGraph(stalled))
+
     def _is_waiting(self, rank: int) -> bool:
-        return any(wait.pending[rank].awaited for wait in self.graph.waits_of(rank))
+        return any(_holds_up(wait.pending[rank]) for wait in self.graph.waits_of(rank))
 
     def _is_blocked(self, rank: int) -> bool:
         """A host that uses the CPU may be in a long backward pass, or have a thread that sends."""
@@ -184,12 +206,17 @@ class ScriptHangRules(HangRules):
                 continue
             found = self._transit_verdict(wait, self._timeout("user_warn_s"))
             return _unproven(found, self._in_transit_s(wait), wait.pending)
-        ranks, waits = self._cycles()
-        if not waits or not all_awaited(waits):
+        ranks, waits = self._of_awaited_cycles()._cycles()
+        if not waits:
             return None
         found = self._cycle_verdict(ranks, waits, self._timeout("user_warn_s"))
         text = found.text.removeprefix("deadlock, ")
         return _unproven(replace(found, text=text), min(map(self._stalled_s, waits)), ranks)
+
+
+def _holds_up(one: PendingCollective) -> bool:
+    """A host goes on after it has enqueued a collective on a GPU, and blocks at some later call."""
+    return one.awaited or one.presumed
 
 
 def _unrecorded_s(quiet: Collection[QuietRank]) -> dict[int, float]:

@@ -159,7 +159,8 @@ class CountedGroups:
             # ProcessGroupNCCL's counters lack a collective while the host is inside the call.
             in_call = count.enqueued > counter[0] and where is not Where.USER
             completed = counter[1] if counter[0] != counter[1] else count.enqueued - in_call
-            waits = gpu_stalled or where is not Where.USER
+            # Before the first step, no mark tells whether the GPU is stalled.
+            waits = gpu_stalled or where is not Where.USER or self._progress.stream is None
         completed = max(completed, self._earlier.get(count.group, 0))
         entered = max(reach, completed)
         calls = {

@@ -202,6 +202,8 @@ class StallEvidence:
                 ahead = group.enqueued - group.open[0].sequence + 1
             elif group.open and gpu_waits:
                 pending = _pending(group, awaited=True)
+            elif group.open and is_current and self._progress.stream is None:
+                pending = _pending(group, awaited=False)  # no mark tells whether the GPU is stalled
             rows.append((_progress(group, ahead), pending))
         unread = False
         if self._counted is not None:

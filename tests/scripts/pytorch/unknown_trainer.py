@@ -170,11 +170,11 @@ class Pipeline:
 
 def train():
     torch.manual_seed(0)
-    evaluate(PLAN.get("download_s", 0))
     dist.barrier()
+    spin(PLAN.get("download_s", 0) * (RANK == 0))
+    ends, has_experts = orders()
     trainer = Pipeline() if PLAN.get("pipeline") else Sharded()
     step = trainer.load()
-    ends, has_experts = orders()
     while step < PLAN.get("steps", 10**6) and not ends:
         if event := PLAN.get("events", {}).get(str(step)):
             globals()[event[0]](event[1])

@@ -66,9 +66,11 @@ def test_a_healthy_job_is_not_restarted(tmp_path, plan, env):
     if not plan.get("pipeline"):
         (tmp_path / "experts").touch()
     tokens = "detection.stragglers=swap", "--spares=1"
-    with trainer(tmp_path, *tokens, env=env, **plan, step_s=0.1, steps=50, events=DUTIES) as launch:
+    times = {"step_s": 0.1, "steps": 50, "download_s": 8, "events": DUTIES}
+    with trainer(tmp_path, *tokens, env=env, **plan, **times) as launch:
         assert launch.wait(280) == 0
     assert len(launch.events("formation")) == 1
+    assert verdicts(launch, step=0, ranks=[0], notified=False)
     require_one_report_of_the_duties(launch)
     assert not verdicts(launch, syndrome="noncommunication_slow")
     assert bool(verdicts(launch, syndrome="uneven_load", ranks=[0])) != bool(plan.get("pipeline"))
