@@ -1,7 +1,8 @@
 """Installs training tools beside ftrain, and checks that each recovers from a kill.
 
 A tool's own command is the reference. The same command behind `ftrain launch --attach` loses a
-rank, and has to end with the same weights, files and logs. See CONTRIBUTING.md.
+rank, and has to end with the same weights, files and logs. Trainers without an adapter get the
+faults of plain.py instead. See CONTRIBUTING.md.
 """
 
 import argparse
@@ -16,11 +17,15 @@ import sys
 import tempfile
 import time
 import zipfile
+from dataclasses import replace
 from pathlib import Path
+
+import plain
+from tool import PlainTool, json_lines
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
-TORCH = "torch==2.14.1"  # the newest that all tools accept
+LAUNCH = ("ftrain", "launch", "--run-dir", "run")
 FAULT = ("faults=kill_rank", "faults.at_step=5")
 OFFLINE = {
     "HF_HUB_OFFLINE": "1",
@@ -75,18 +80,19 @@ def install(tool, environment, python, logs):
     uv = os.environ.get("UV", "uv")
     if not environment.exists():
         call([uv, "venv", "--python", python, environment], logs / "venv.log")
-    packages = [TORCH, *tool.requirements, "--editable", CHECKOUT]
+    packages = [f"torch=={tool.torch}", *tool.requirements, "--editable", CHECKOUT]
     call([uv, "pip", "install", "--python", environment, *packages], logs / "install.log")
 
 
 def variables_for(tool, environment, folder):
+    devices = ",".join(map(str, range(tool.gpus)))
     return {
         **os.environ,
         **OFFLINE,
         "PATH": f"{environment / 'bin'}:{os.environ['PATH']}",
         "HF_HOME": str(folder / "cache"),  # also hides the user's default config of Accelerate
         "MODELSCOPE_CACHE": str(folder / "cache"),
-        "CUDA_VISIBLE_DEVICES": os.environ.get("CUDA_VISIBLE_DEVICES", "0,1"),
+        "CUDA_VISIBLE_DEVICES": devices and os.environ.get("CUDA_VISIBLE_DEVICES", devices),
         "EMULATED_GPU_VENV": os.environ.get("EMULATED_GPU_VENV", str(environment)),
         **tool.variables,
     }
@@ -99,7 +105,9 @@ def train(tool, environment, folder, command, stop=False):
     """
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(folder.with_name("inputs"), folder, symlinks=True)
-    emulator = [] if Path("/dev/nvidiactl").exists() else [CHECKOUT / "tests/gpu/emulator/run"]
+    # Each local node of a PlainTool takes GPU 0, which only the emulator allows.
+    emulated = tool.gpus and (isinstance(tool, PlainTool) or not Path("/dev/nvidiactl").exists())
+    emulator = [CHECKOUT / "tests/gpu/emulator/run"] if emulated else []
     command, shown = [*emulator, *command], ""
     options = {"cwd": folder, "env": variables_for(tool, environment, folder)}
     if stop:
@@ -117,10 +125,6 @@ def write_inputs(tool, environment, folder):
     variables = variables_for(tool, environment, folder)
     for script in filter(None, ("inputs.py", tool.prepare)):
         call(["python", HERE / script], folder.with_suffix(".log"), cwd=folder, env=variables)
-
-
-def json_lines(path):
-    return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def tensor_bytes(path):
@@ -195,10 +199,29 @@ def resume_problems(run_dir):
             yield f"the resume's check says {resume['check']}: {resume['check_reason']}"
 
 
+def attached_problems(tool, environment, reference, options):
+    attached = reference.with_name("attached")
+    launch = [*LAUNCH, *(() if options.stop else FAULT), *options.set]
+    arguments = shlex.split(tool.attached or f"--attach {tool.command}")
+    shown = train(tool, environment, attached, [*launch, *arguments], options.stop)
+    problems = [*(resume_problems if options.stop else recovery_problems)(attached / "run")]
+    problems += [f"false alarm: {line}" for line in _ALARM.findall(shown)]
+    return [*problems, *differences(tool, reference, attached)]
+
+
+def plain_problems(tool, environment, reference, options):
+    folder = reference.with_name("plain")
+    if tool.gpus:  # a node has one: NCCL's barrier would choose among more by the global rank
+        tool = replace(tool, variables={**tool.variables, "CUDA_VISIBLE_DEVICES": "0"})
+    launch = [*LAUNCH, *plain.OPTIONS, *options.set, *shlex.split(tool.launch)]
+    shown = train(tool, environment, folder, launch)
+    return [*plain.problems(tool, folder, shown), *plain.differences(tool, reference, folder)]
+
+
 def check(tool, options):
     environment = options.folder / (tool.environment or tool.name)
     folder = options.folder / "runs" / tool.name
-    reference, attached = folder / "reference", folder / "attached"
+    reference = folder / "reference"
     folder.mkdir(parents=True, exist_ok=True)
     if not options.reuse or not (folder / "complete").exists():
         (folder / "complete").unlink(missing_ok=True)
@@ -206,19 +229,10 @@ def check(tool, options):
         write_inputs(tool, environment, folder / "inputs")
         train(tool, environment, reference, shlex.split(tool.command))
         (folder / "complete").touch()
-    launch = [
-        "ftrain",
-        "launch",
-        "--run-dir",
-        "run",
-        *(() if options.stop else FAULT),
-        *options.set,
-    ]
-    arguments = shlex.split(tool.attached or f"--attach {tool.command}")
-    shown = train(tool, environment, attached, [*launch, *arguments], options.stop)
-    problems = [*(resume_problems if options.stop else recovery_problems)(attached / "run")]
-    problems += [f"false alarm: {line}" for line in _ALARM.findall(shown)]
-    problems += differences(tool, reference, attached)
+    if isinstance(tool, PlainTool):
+        problems = plain_problems(tool, environment, reference, options)
+    else:
+        problems = attached_problems(tool, environment, reference, options)
     if problems:
         raise Failure("".join(f"\n  {problem}" for problem in problems))
 
