@@ -43,8 +43,8 @@ def refusal_note(command: str, failures: Mapping[int, tuple[int, RankFailure]]) 
     ``command`` runs the job without that option.
     """
     causes = [one.cause for _, one in failures.values() if one.kind == FailureKind.USAGE]
-    # Without --attach, a program that starts another launcher would not be followed at all.
-    if not (command and causes) or any("ftrain launch --attach" in cause for cause in causes):
+    # A program that starts its own processes is told how to launch it, and needs that either way.
+    if not (command and causes) or any("ftrain launch" in cause for cause in causes):
         return ""
     return (
         f". Without --attach, the program runs as it is: `{command}`. That takes no snapshots, but "

@@ -76,13 +76,23 @@ def test_a_wait_that_has_ended_is_reported_again_only_at_twice_its_length(job):
     assert job.verdicts[1].evidence["waited_s"] == pytest.approx(280, abs=2)
 
 
-def test_the_duties_of_rank_0_and_the_set_up_do_not_delay_other_reports():
+def test_the_waits_for_one_rank_and_in_the_set_up_do_not_delay_other_reports():
     job = Script()
     job.wait_for(1, 90)
     job.wait_for(0, 90)
     job.wait_for(1, 35)
+    job.wait_for(1, 35)
     job.wait_for(2, 35)
-    assert job.told() == [((1,), 0, False), ((0,), 3, False), ((1,), 6, False)]
+    assert job.told() == [((1,), 0, False), ((0,), 3, False), ((1,), 6, False), ((2,), 12, False)]
+
+
+@pytest.mark.slow
+def test_ranks_that_take_turns_are_not_reported_for_ever():
+    job = Script(ranks=24, user_warn_s=4)
+    job.train(3)
+    for rank in range(24):
+        job.wait_for(rank, 5)
+    assert len(job.told()) == 17
 
 
 def test_a_wait_that_a_restart_has_ended_is_reported_again(job):

@@ -1,8 +1,8 @@
 """Decides when a wait in a script without a Session is reported, and when it is notified.
 
 A wait that has ended by itself is the script's own, so the next one of its kind has to last twice
-as long.  Rank 0 evaluates and saves, and the set-up downloads and compiles.  Their waits are kinds
-of their own, which don't delay the report on another rank's hang in a step.
+as long.  The waits for each rank are a kind of their own, and so are those of the set-up.  An
+evaluation on rank 0 or a download therefore doesn't delay the report on another rank's hang.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ftrain.recovery.protocol.timeouts import WAIT_MARGIN, EndedWaits
 
 # What the user can be told about one wait.
 _NAMED, _IDLE, _NOTIFIED = "named", "idle", "notified"
+_KINDS_MAX = 16  # each is in every report of every node
 _IDLE_LAG = 4  # measurements
 _SETTLED_SHARE = 1 / 6  # of user_warn_s, for which the suspects have to stay the same
 
@@ -77,7 +78,7 @@ class WaitReports:
             waited_s = min(waited_s, now_s - released_s)
         if waited_s < min(config.user_warn_s, config.user_stall_s):
             return None
-        kind = _kind(wait.diagnosis, steps_done)
+        kind = self._kind(wait.diagnosis, steps_done)
         told = self._take(kind, waited_s, now_s)
         self._ended.waiting(kind, waited_s, wait.rank, steps_done)
         if waited_s < WAIT_MARGIN * self._ended.longest_s(kind):
@@ -118,10 +119,11 @@ class WaitReports:
             self._seen.told = before.told
         return self._seen.told
 
-
-def _kind(found: Diagnosis, steps_done: int) -> str:
-    if not steps_done:
-        return "before the first step"
-    if found.syndrome is not Syndrome.NONCOMMUNICATION_HANG:
-        return "of all ranks"
-    return "for rank 0" if 0 in found.ranks else "for other ranks"
+    def _kind(self, found: Diagnosis, steps_done: int) -> str:
+        if not steps_done:
+            return "before the first step"
+        if found.syndrome is not Syndrome.NONCOMMUNICATION_HANG:
+            return "of all ranks"
+        own = f"for rank {found.ranks[0]}"
+        has_room = self._ended.longest_s(own) or len(self._ended.known) < _KINDS_MAX
+        return own if len(found.ranks) == 1 and has_room else "for several ranks"

@@ -88,5 +88,8 @@ def test_a_refusal_under_attach_names_the_command_without_it():
     assert "`ftrain launch a.py`" in said("ftrain launch a.py")
     assert "still names slow and hung ranks" in said("ftrain launch a.py")
     assert not said("")
+    assert not said(
+        "ftrain launch a.py", cause="ddp_spawn: let `ftrain launch` start the processes"
+    )
     assert not said("ftrain launch a.py", FailureKind.EXCEPTION)
     assert not said("ftrain launch a.py", cause="it starts torchrun: ftrain launch --attach python")
