@@ -32,8 +32,8 @@ class Script(Job):
     def wait_for(self, rank, seconds, **fields):
         """One rank works for so long, and then training goes on."""
         others = (one for one in range(self.ranks) if one != rank)
-        late = stalled(rank, 6, step=self.step, **fields)
-        self.stall(seconds, *waiting(*others, step=self.step), late)
+        both = {"step": self.step, "world": self.ranks}
+        self.stall(seconds, *waiting(*others, **both), stalled(rank, 6, **both, **fields))
         self.train(3)
 
     def quiet(self, seconds, *states):
@@ -67,7 +67,11 @@ def test_a_rank_is_named_after_the_warning_time_and_notified_after_the_stall_tim
     assert [one.evidence["waited_s"] for one in (first, second)] == pytest.approx([30, 100], abs=1)
 
 
-def test_a_wait_that_has_ended_is_reported_again_only_at_twice_its_length(job):
+@pytest.mark.parametrize("seed", SEEDS[:4])
+def test_a_wait_that_has_ended_is_reported_again_only_at_twice_its_length(seed):
+    """The seed orders the nodes' reports of each wait's end."""
+    job = Script(seed=seed)
+    job.train(3)
     for seconds in (40, 40, 75, 140):
         job.wait_for(0, seconds)
     assert job.told() == [((0,), 3, False)]
@@ -148,6 +152,15 @@ def test_a_rank_that_shows_its_wait_a_little_later_is_not_named(job):
         for state in waiting(0, 2, 3) if poll > 134 else waiting(2):
             job.report(state.rank, stalled=(replace(state, stalled_s=poll / 4),))
     assert job.only().ranks == (1,)
+
+
+def test_suspects_that_keep_changing_are_reported_in_the_end(job):
+    for poll in range(2, 260):
+        job.now_s += 0.25
+        for state in waiting(0, 2, 3):
+            is_seen = bool(state.rank or poll % 8 < 4)
+            job.report(state.rank, stalled=(replace(state, stalled_s=poll / 4),) * is_seen)
+    assert 1 in job.only().ranks
 
 
 def test_a_collective_that_a_gpu_has_not_completed_is_a_wait_wherever_the_host_is(job):

@@ -49,7 +49,8 @@ class WaitReports:
         self._allowed_s = -math.inf
         self._waiting_s: dict[int, float] = {}  # when each rank was last seen waiting
         self._suspects: tuple[int, ...] = ()
-        self._suspected_s = 0.0  # since when
+        self._changed_s = -math.inf  # when they last changed
+        self._changing_s = 0.0  # since when they have kept changing
 
     def note_waiting(self, now_s: float, ranks: Iterable[int]) -> None:
         """These ranks wait.  In a chain of waits, they don't answer for the time until now."""
@@ -69,9 +70,8 @@ class WaitReports:
     ) -> Diagnosis | None:
         """The report that is due.  ``idle`` is the warning that a restart will end this wait."""
         config = self._config
-        if wait.diagnosis.ranks != self._suspects:
-            self._suspects = wait.diagnosis.ranks
-            self._suspected_s = now_s
+        if not self._have_settled(wait.diagnosis.ranks, now_s):
+            return None
         waited_s = min(wait.waited_s, now_s - self._allowed_s)
         if wait.diagnosis.syndrome is Syndrome.NONCOMMUNICATION_HANG:
             released_s = min(self._waiting_s.get(rank, -math.inf) for rank in wait.diagnosis.ranks)
@@ -82,10 +82,6 @@ class WaitReports:
         told = self._take(kind, waited_s, now_s)
         self._ended.waiting(kind, waited_s, wait.rank, steps_done)
         if waited_s < WAIT_MARGIN * self._ended.longest_s(kind):
-            return None
-        # Ranks that have held the GIL show their waits one after another.
-        is_settled = now_s - self._suspected_s >= _SETTLED_SHARE * config.user_warn_s
-        if not is_settled and waited_s < WAIT_MARGIN * config.user_warn_s:
             return None
         if idle is None and self._may_get_idle_warning(wait.diagnosis, quiet, waited_s):
             return None
@@ -99,6 +95,18 @@ class WaitReports:
         told.update(new)
         found = idle or wait.diagnosis
         return replace(found, evidence=found.evidence | {"proven": False}, notify=_NOTIFIED in new)
+
+    def _have_settled(self, suspects: tuple[int, ...], now_s: float) -> bool:
+        """Ranks show the beginning and the end of a wait one after another."""
+        warn_s = self._config.user_warn_s
+        were_settled = now_s - self._changed_s >= _SETTLED_SHARE * warn_s
+        if suspects == self._suspects:
+            return were_settled or now_s - self._changing_s >= warn_s
+        self._suspects = suspects
+        self._changed_s = now_s
+        if were_settled:
+            self._changing_s = now_s
+        return now_s - self._changing_s >= warn_s
 
     def _may_get_idle_warning(
         self, found: Diagnosis, quiet: Iterable[QuietRank], waited_s: float

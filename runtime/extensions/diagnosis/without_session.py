@@ -23,7 +23,7 @@ from ftrain.comms.monitoring.rank_tables import RankTables
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.notices import notice
-from ftrain.runtime.base.patching.catalog import DIAGNOSIS, SCRIPT_DIAGNOSIS, missing, problem
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS, SCRIPT_DIAGNOSIS, check, missing
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import failed, guarded
 from ftrain.runtime.base.process_group import backends
@@ -50,8 +50,8 @@ def diagnose_script(environment: RankEnvironment, counter: StepCounter | None) -
     context = environment.context
     if context is None or not is_wanted(environment) or not dist.is_available():
         return
+    check([SCRIPT_DIAGNOSIS], notice)
     if missing(SCRIPT_DIAGNOSIS):
-        notice(problem(SCRIPT_DIAGNOSIS))
         return
     _current = ScriptDiagnosis(TelemetryPage(context.telemetry_fd), environment)
     if counter is not None:

@@ -1,11 +1,8 @@
 """A rank that is idle outside the steps, while another waits for it, is named and restarted."""
 
-import re
-
 import pytest
 from launching import launched, wait_for
 
-MENTION = r"rank 1 \(node 1\) has waited \d+ s for rank 0 \(node 0\), but nothing proves a hang"
 SOURCE = '''
 import os, subprocess, sys, time
 from pathlib import Path
@@ -55,13 +52,18 @@ dist.barrier()
 '''
 
 
+def is_download(verdict):
+    """The wait for rank 0's download has lasted for the time that gets an idle rank restarted."""
+    return verdict["text"].startswith("rank 0 (node 0) has kept rank 1") and verdict["notified"]
+
+
 @pytest.mark.end_to_end
 @pytest.mark.waits
 def test_hangs_in_each_phase_are_restarted_and_honest_waits_are_not(tmp_path):
     timeouts = "detection.hang_s=2", "detection.user_warn_s=2", "detection.user_stall_s=5"
     tokens = "--local-nodes=2", "--max-restarts=6", "detection.node_failures_max=0"
     with launched(tmp_path, SOURCE, *tokens, *timeouts, "detection.hang_steps=1000") as launch:
-        wait_for(lambda: re.search(MENTION, launch.shown), 180)
+        wait_for(lambda: [one for one in launch.events("verdict") if is_download(one)], 180)
         (tmp_path / "downloaded").touch()
         assert launch.wait(240) == 0
     verdicts = launch.events("verdict")
