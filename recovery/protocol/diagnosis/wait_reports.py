@@ -94,7 +94,8 @@ class WaitReports:
             return None
         told.update(new)
         found = idle or wait.diagnosis
-        return replace(found, evidence=found.evidence | {"proven": False}, notify=_NOTIFIED in new)
+        evidence = wait.diagnosis.evidence | found.evidence | {"proven": False}
+        return replace(found, evidence=evidence, notify=_NOTIFIED in new)
 
     def _have_settled(self, suspects: tuple[int, ...], now_s: float) -> bool:
         """Ranks show the beginning and the end of a wait one after another."""

@@ -94,11 +94,12 @@ def test_injected_faults_are_named_with_the_steps_of_the_scripts_checkpoint(tmp_
         with injected(launch, "kind=cut_link", "node=1", "peer=0", "direction=both"):
             cut = next_verdict(launch, syndrome="communication_hang", location="link")
         with injected(launch, "kind=gil_hang", "rank=1"):
-            hang = wait_for(lambda: [v for v in verdicts(launch) if "GIL" in v["text"]], 120)[0]
+            hang = next_verdict(launch, syndrome="noncommunication_hang", epoch=2, ranks=[1])
         assert len(launch.events("formation")) == 2
     assert slow["step"] >= 45
     assert (cut["nodes"], cut["action"]) == ([0, 1], "report")
-    assert (hang["ranks"], hang["action"]) == ([1], "report")
+    assert (hang["action"], hang["evidence"]["operation"]) == ("report", "all_gather")
+    assert hang["monotonic_ns"] > cut["monotonic_ns"]
 
 
 @pytest.mark.end_to_end

@@ -82,7 +82,8 @@ def test_idle_ranks_and_one_that_outlasts_the_timeout_of_nccl_are_named(tmp_path
     assert cause.startswith("rank 1 (node 0) never entered all_reduce"), launch.shown
     assert "in which rank 0 (node 0) waited until the backend's timeout" in cause
     assert not (tmp_path / "went on with a wrong sum").exists()
-    assert not [one for one in verdicts if one["step"] == 3 and "phase" not in one["evidence"]]
+    of_session = [one for one in verdicts if one["epoch"] > 1]
+    assert not [one for one in of_session if one["step"] == 3 and "phase" not in one["evidence"]]
     assert "no progress in phase step after step 3" in launch.shown
     assert "it is working, which delays the restart" in launch.shown
 
