@@ -4,8 +4,8 @@ Jobs of three one-rank nodes get one fault after another.  The verdicts in the e
 against the injector's own record, which the rules never see.  Other jobs run uneven workloads
 without faults, where every verdict is a false alarm.
 
-Each runs with a Session and without one.  Without one, ftrain names a hung rank but does not
-restart it, so the benchmark then kills it, as a user would.
+Each runs with a Session and without one.  Where ftrain names a hung rank but does not restart it
+at once, the benchmark then kills it, as a user would.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ def run_faults(folder: Path, workload: str, seed: int, count: int, session: bool
         wait_until_healthy(launch, 25)
         for _ in range(count):
             fault = draw_fault(chance, workload)
-            stays_hung = not session and fault.kind in ("gil_hang", "hung_loader")
+            stays_hung = fault.kind == "hung_loader" or (fault.kind == "gil_hang" and not session)
             done = (inject_and_end if stays_hung else inject_now)(run_dir, fault)
             wait_until_healthy(launch, 36 if fault.kind == "slow_link" else 22)
             step_s = done.get("normal_step_s", 0) + done.get("added_s", 0)  # of a slowdown

@@ -10,6 +10,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     GroupProgress,
     PendingCollective,
     QuietRank,
+    StepTimes,
 )
 from ftrain.comms.protocol.phases import Phase
 
@@ -313,6 +314,31 @@ def test_a_slow_rank_is_named_with_the_scripts_own_step(seed):
     assert (found.ranks, found.step, found.evidence["section"]) == ((1,), 520, "script")
     assert "slower than its peers since step 520" in found.text
     assert job.rules.without_session
+
+
+def test_a_short_stage_with_its_peers_shapes_is_named_once_it_is_slow_for_its_own_work():
+    job, stages = Script(ranks=3), {0: 0.02, 1: 0.045, 2: 0.045}
+    job.train(10, compute=stages, transfer_s=0.06)
+    job.train(15, compute=stages | {0: 0.07}, transfer_s=0.06)
+    assert job.only().ranks == (0,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+def test_uneven_batches_are_no_fault_although_their_sizes_are_unknown(seed):
+    job = Script(ranks=2 + seed % 7, seed=seed)
+    for _ in range(10):
+        job.epoch += 1
+        job.train(60, jitter=0.1 * (1 + seed % 5))
+    assert not job.verdicts
+
+
+def test_the_links_of_a_job_that_mostly_waits_are_measured_right_after_its_first_steps():
+    """Its nodes report those steps at once, and then nothing until the next timed step."""
+    job = Script()
+    for rank in range(4):
+        job.report(rank, steps=tuple(StepTimes(rank, step, 1, 0, 0.02, 0.08) for step in range(8)))
+    assert job.probes == 4
 
 
 def test_a_session_after_steps_of_the_scripts_own_is_judged_from_its_first_step():

@@ -223,6 +223,8 @@ class _Generation:
             if not self.over and self._open_hang and due and len(quiet) == self._world_size:
                 self._set_up_probed_s = now_s
                 yield from self._probe(now_s, urgent=True)
+        elif self._transfers.wants_probe:  # without a Session, no other report may come for long
+            yield from self._probe(now_s, urgent=False)
 
     def _script_waits(
         self, now_s: float, rules: ScriptHangRules, quiet: list[QuietRank]

@@ -41,6 +41,7 @@ _RECOVERED_STEPS = 10  # on time, and for `_DURATION_S`
 _RECOVERED_GAPS = 3  # times the longest run of steps on time before an intermittent verdict
 _BASELINE_STEPS = (8, 64)
 _RECENT_STEPS = 32
+_OUTLIERS_ONE_IN = 8  # of a baseline's steps, at each end
 
 
 class Expected(NamedTuple):
@@ -154,6 +155,8 @@ class StragglerRules:
             for row in peers if len(peers) > 1 else ():
                 scale = max(1.0, row.batch_size / usual.batch_size) if usual.batch_size else 1.0
                 load = max(1.0, _load(row, usual.received_bytes) / scale)
+                if row.without_session and load == 1:
+                    scale *= self._share_of_work(row.rank, usual.rank)
                 expected[row.rank] = Expected(usual.busy_s * scale * load, usual.loading_s, load)
         self._with_peers = set(expected)
         if len(expected) < len(rows):
@@ -164,6 +167,17 @@ class StragglerRules:
             for rank in earlier.keys() - self._with_peers:
                 expected[rank] = earlier[rank]._replace(busy_s=earlier[rank].busy_s * scale)
         return expected
+
+    def _share_of_work(self, rank: int, peer: int) -> float:
+        """Under 1 if ``rank`` has always been clearly faster.  Equal shapes may differ in work."""
+        own_s = sorted(row.busy_s for row in self._tracks[rank].baseline)
+        peer_s = sorted(row.busy_s for row in self._tracks[peer].baseline)
+        if min(len(own_s), len(peer_s)) < _BASELINE_STEPS[0]:
+            return 1.0
+        longest_s = own_s[-1 - len(own_s) // _OUTLIERS_ONE_IN]
+        shortest_s = peer_s[len(peer_s) // _OUTLIERS_ONE_IN]
+        is_faster = longest_s * (1 + self._margin) < shortest_s
+        return median(own_s) / median(peer_s) if is_faster else 1.0
 
     def _usual(self, row: StepTimes) -> Expected:
         baseline = self._tracks[row.rank].baseline
