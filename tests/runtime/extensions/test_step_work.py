@@ -1,15 +1,19 @@
-"""What a timed step says about its work: the all-to-alls, and a GPU's sections."""
+"""What a timed step says about its work: the all-to-alls, the waits, and a GPU's sections."""
 
+import sys
 from types import SimpleNamespace
 
 import torch
 
 from ftrain.comms.monitoring.rank_tables import RankTables
 from ftrain.comms.monitoring.telemetry import TelemetryPage
-from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.runtime.extensions.diagnosis.all_to_all import AllToAllLoad
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
 from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
+from ftrain.runtime.extensions.diagnosis.wrapper import wrapped
+from ftrain.runtime.step.budget.hook_cost import HookCost
+from ftrain.runtime.step.monitor.main_thread import locate
 
 
 def test_results_that_come_back_are_no_load():
@@ -25,6 +29,18 @@ def test_results_that_come_back_are_no_load():
         return nbytes
 
     assert [load(routed) for routed in (210, 100, 45, 0)] == [8400, 4000, 1800, 0]
+
+
+def test_a_timed_wait_still_shows_in_the_stack():
+    """The rule for idle ranks goes by that, also in a script without a Session."""
+    wait = wrapped(sys._getframe, lambda args: None, print, HookCost(int))
+
+    def barrier():
+        return wait()
+
+    barrier.__code__ = barrier.__code__.replace(co_filename="/torch/distributed/c10d.py")
+    assert locate(barrier())[0] is Where.COLLECTIVE
+    assert locate(wait())[0] is Where.USER
 
 
 class SteadyGpu(GpuProgress):
