@@ -19,7 +19,7 @@ from ftrain.comms.protocol.phases import Where
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.timeouts import hang_timeout_s
 from ftrain.runtime.base.nccl_retries import NcclRetries
-from ftrain.runtime.extensions.diagnosis import flight_recorder, wrapper
+from ftrain.runtime.extensions.diagnosis import flight_recorder
 from ftrain.runtime.extensions.diagnosis.counted_groups import CountedGroups, Counters
 from ftrain.runtime.extensions.diagnosis.flight_recorder import (
     CPU_BACKEND,
@@ -31,7 +31,7 @@ from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.recorder import THROUGHPUT_NS, identifier, stride_of
 from ftrain.runtime.script.bytecode import line_mentions
 from ftrain.runtime.step.monitor.frames import read_stack
-from ftrain.runtime.step.monitor.main_thread import locate
+from ftrain.runtime.step.monitor.main_thread import locate, wrapper_files
 
 _WATCH_SHARE = 0.08  # of the hang timeout in one phase, before the counters are watched
 _READ_SHARE = 0.08  # and with unchanged counters, before the entries are read
@@ -287,7 +287,7 @@ def _where(frame: FrameType | None) -> Where:
 
     The same goes for ``wait_tensor`` in compiled code.
     """
-    while frame is not None and frame.f_globals.get("__name__") == wrapper.__name__:
+    while frame is not None and frame.f_code.co_filename in wrapper_files:
         frame = frame.f_back
     if (where := locate(frame)[0]) is not Where.USER:
         return where

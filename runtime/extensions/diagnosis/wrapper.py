@@ -10,6 +10,7 @@ from ftrain.runtime.base.collective_kernels import never_compiled
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import contained, is_on, with_own_code
 from ftrain.runtime.step.budget.hook_cost import HookCost
+from ftrain.runtime.step.monitor.main_thread import wrapper_files
 
 Begin = Callable[[tuple[Any, ...]], Any]  # takes the positional arguments
 End = Callable[[Any, Any], None]  # takes what `Begin` has returned, and the result or RAISED
@@ -57,3 +58,6 @@ def wrapped(
         return result
 
     return never_compiled(with_own_code(call))
+
+
+wrapper_files.add(wrapped.__code__.co_filename)

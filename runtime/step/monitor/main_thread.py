@@ -23,8 +23,9 @@ from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 _FRAMES_MAX = 60
 _COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
 _WRITES_FILES = "/torch/distributed/checkpoint/"
-_WRAPS_WAITS = "/runtime/extensions/diagnosis/wrapper.py"  # innermost in a timed or recorded wait
 _RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
+# The files of ftrain's wrappers around torch's waits, whose frames hide no wait.
+wrapper_files: set[str] = set()
 
 
 @guarded(DIAGNOSIS)
@@ -60,7 +61,7 @@ def locate(frame: FrameType | None) -> tuple[Where, int]:
         frame = frame.f_back
     digest = hash(tuple(stack))
     for path, function, _ in stack:
-        if path.endswith(_WRAPS_WAITS):
+        if path in wrapper_files:
             continue
         if path == _RESTORE_BARRIER:
             return Where.COLLECTIVE, digest
