@@ -20,6 +20,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.1)
 session = None
 if "plain" not in sys.argv:
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=8)
+block("signal")
 for step, _ in session.steps() if session else enumerate(range(8)):
     if step == 5 and session:
         with session.phase("evaluate"):
@@ -85,6 +86,9 @@ def test_ranks_without_a_session_that_spin_are_notified_and_go_on(tmp_path, more
 @pytest.mark.end_to_end
 def test_a_stop_just_after_the_first_step_saves_it(tmp_path):
     with launched(tmp_path, SOURCE, "--local-nodes=2", arguments=("signal",)) as launch:
+        # Until the nodes have reported the restore, a stop does not wait for a step.
+        wait_for(lambda: len(launch.events("total_steps")) >= 2, 120)
+        (tmp_path / "signal").touch()
         wait_for((tmp_path / "stepped").exists, 120)
         launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait(120) == 75
