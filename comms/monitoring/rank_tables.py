@@ -38,6 +38,8 @@ OPERATIONS = (
 )
 GROUPS_MAX = 128
 COLLECTIVES_KEPT = 512
+# Zeroing these empties the tables of groups and operations, for a recorder that counts anew.
+RECORDER_WORDS = (Word.COLLECTIVES_RECORDED, Word.COLLECTIVES_COMPLETED, Word.GROUPS_RECORDED)
 _READ_GROUPS_MAX = 64
 _GROUP_ROW = "3q2i5q"  # the size and the retry time share a word, because the page is full
 
@@ -187,11 +189,6 @@ class RankTables:
     def add_step(self, fields: Sequence[float]) -> None:
         """Record a step, given as the fields of :class:`StepTimes` after ``rank``."""
         self._steps.append(*fields)
-
-    def forget_collectives(self) -> None:
-        """Empty the tables of groups and operations, for a recorder that counts from 0 again."""
-        for word in (Word.COLLECTIVES_RECORDED, Word.COLLECTIVES_COMPLETED, Word.GROUPS_RECORDED):
-            self._page[word] = 0
 
     def add_digest(self, digest: ReplicaDigest) -> None:
         """Record a digest."""

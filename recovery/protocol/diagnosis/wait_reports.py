@@ -34,8 +34,8 @@ class _Seen:
     seen_s: float
     told: set[str] = field(default_factory=set)
 
-    def is_before(self, began_s: float) -> bool:
-        """Whether it is another wait than one that has begun at about this time."""
+    def has_ended_by(self, began_s: float) -> bool:
+        """Whether a wait that began then is a new one.  Both times are only estimates."""
         return began_s > self.seen_s - self.waited_s / 2
 
 
@@ -53,7 +53,7 @@ class WaitReports:
         self._changing_s = 0.0  # since when they have kept changing
 
     def note_waiting(self, now_s: float, ranks: Iterable[int]) -> None:
-        """These ranks wait.  In a chain of waits, they don't answer for the time until now."""
+        """These ranks wait.  In a chain of waits, they are not blamed for the time until now."""
         self._waiting_s.update(dict.fromkeys(ranks, now_s))
 
     def allow(self, now_s: float) -> None:
@@ -122,7 +122,7 @@ class WaitReports:
         """Returns what was told of this wait.  A new one proves that the one before has ended."""
         before = self._seen
         self._seen = _Seen(kind, waited_s, now_s)
-        if before is not None and before.is_before(now_s - waited_s):
+        if before is not None and before.has_ended_by(now_s - waited_s):
             self._ended.merge([(before.kind, before.waited_s)])
         elif before is not None:
             self._seen.told = before.told

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.monitoring.rank_tables import RankTables
+from ftrain.comms.monitoring.rank_tables import RECORDER_WORDS
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.notices import notice
@@ -165,7 +165,8 @@ class ScriptDiagnosis:
         for word in _OWN_WORDS:
             self._page[word] = 0
         telemetry.close()
-        RankTables(self._page).forget_collectives()
+        for word in RECORDER_WORDS:
+            self._page[word] = 0
 
     def _publish(self) -> None:
         """Called by the heartbeat thread."""

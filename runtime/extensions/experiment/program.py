@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from ftrain.comms.monitoring.rank_tables import RECORDER_WORDS
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.extensions.experiment.records import Record
@@ -15,7 +16,7 @@ from ftrain.runtime.step.generation import Generation
 # The watchdog must take the next trainer for a process that is starting, and may compile.
 _OF_ONE_TRAINER = (
     *(Word.GIL_BEAT, Word.STEPS_DONE, Word.STEP_MEDIAN_NS, Word.TRAINER_PAUSED),
-    *(Word.COLLECTIVES_RECORDED, Word.COLLECTIVES_COMPLETED, Word.GROUPS_RECORDED),
+    *RECORDER_WORDS,
 )
 
 
