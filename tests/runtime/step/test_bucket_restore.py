@@ -1,5 +1,6 @@
 """Direct uploads: checkpoints go from snapshots to a real S3 server, and come back by ranges."""
 
+import shutil
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -143,14 +144,21 @@ def test_a_rank_downloads_little_more_than_its_shards_at_any_size(bucket, open_b
         assert traffic.requests < 25
 
 
-def test_the_ranks_of_a_host_download_replicated_state_once(bucket, open_bucket, tmp_path):
+@pytest.mark.parametrize(("free_percent", "downloads"), [(50, 1), (5, 4)])
+def test_the_ranks_of_a_host_download_replicated_state_once_if_the_disk_has_room(
+    bucket, open_bucket, tmp_path, monkeypatch, free_percent, downloads
+):
     write_large(bucket, 3, 1)
+    # The machine's own disk may be nearly full.
+    usage = shutil.disk_usage(tmp_path)
+    usage = usage._replace(free=usage.total * free_percent // 100)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     traffic = Traffic()
     for rank in range(4):
         store = open_bucket(traffic=traffic)
         store.download_cache = tmp_path / "downloads"
         nbytes = restore_large(store, rank, 4, 1)
-    assert traffic.downloaded <= 1.1 * nbytes
+    assert downloads * nbytes <= traffic.downloaded <= 1.1 * downloads * nbytes
     (tmp_path / "no-folder").touch()
     store.download_cache = tmp_path / "no-folder"
     restore_large(store, 0, 4, 1)
