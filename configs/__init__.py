@@ -10,6 +10,7 @@ docs/reference/configuration.md.
 
 Groups:
 
+- ``preset/``: other defaults for the groups below, with which a team turns ftrain on step by step.
 - ``launch/``: what is started where.
 - ``snapshot/``: snapshots in memory, and their parity on other nodes.
 - ``checkpoint/``: checkpoints on disk, and their copies in an object store.

@@ -1,6 +1,7 @@
 # The root: one choice per group. Every key is explained in schema.py.
 defaults:
   - _self_
+  - preset: default
   - launch: default
   - snapshot: default
   - checkpoint: default

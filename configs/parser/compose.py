@@ -19,6 +19,8 @@ from ftrain.comms.errors import ConfigError
 from ftrain.configs.parser.aliases import check_aliases, stored_key, with_stored_keys
 from ftrain.configs.parser.keys import (
     OVERRIDE,
+    PRESET,
+    built_in_groups,
     group_types,
     join_key,
     known_keys,
@@ -84,7 +86,7 @@ def _sort_overrides(
         if match is None:
             raise ConfigError(f"'{override}' is not an override: write group=choice or key=value")
         mode, key, value = match["mode"] or "", match["key"] or match["deleted"], match["value"]
-        group, built_in = key.partition("@")[0], key in group_types()
+        group, built_in = key.partition("@")[0], key in built_in_groups()
         is_group = key not in known_keys() and repository.group_exists(group)
         if override.startswith("~"):
             if built_in or not is_group:
@@ -153,6 +155,8 @@ def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[
 def _problem(key: str, value: Any, layer: Layer) -> str:
     """What is wrong with this key of a file, apart from its value."""
     top, inner = _top(key), key.removeprefix(f"{layer.package}.")
+    if key == PRESET:
+        return f"{key} must name a choice, as in `{key}: core`"
     if key in group_types():
         valid = isinstance(value, dict | None) or "${" in str(value)
         return "" if valid else f"{key} must hold `key: value` lines, or name a choice"

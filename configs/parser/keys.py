@@ -14,6 +14,7 @@ from typing import Any, get_type_hints
 from ftrain.configs.schema import NEW_KEYS, FaultConfig, FtrainConfig, public_name
 
 BUILT_IN = Path(str(resources.files("ftrain.configs")))
+PRESET = "preset"  # a group without keys of its own, which changes other groups' defaults
 OVERRIDE = re.compile(
     r"(?P<mode>\+\+|\+|~)?(?P<key>[A-Za-z_][A-Za-z0-9_./@-]*)=(?P<value>.*)|~(?P<deleted>\w+)", re.S
 )
@@ -28,8 +29,13 @@ def groups() -> dict[str, tuple[str, ...]]:
     """Every group and its built-in choices."""
     return {
         group: tuple(sorted(file.stem for file in (BUILT_IN / group).glob("*.yaml")))
-        for group in sorted(group_types())
+        for group in sorted(built_in_groups())
     }
+
+
+def built_in_groups() -> tuple[str, ...]:
+    """The groups that have keys, and the one that sets keys of others."""
+    return (*group_types(), PRESET)
 
 
 @cache

@@ -11,7 +11,7 @@ import copy
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
-from ftrain.configs.parser.keys import BUILT_IN, group_types, nearest
+from ftrain.configs.parser.keys import BUILT_IN, PRESET, built_in_groups, nearest
 from ftrain.configs.parser.sources import SUFFIXES, UserConfig
 from ftrain.configs.parser.values import BOOLEANS
 from ftrain.configs.parser.yaml_file import Document, read_document
@@ -84,7 +84,8 @@ class Repository(ConfigRepository):
         """The files to merge, in order, for these group overrides.
 
         The files of the ``chosen`` groups come last, so that ``snapshot=off`` on the command line
-        wins over ``snapshot.enabled`` in a file.
+        wins over ``snapshot.enabled`` in a file.  A built-in preset only changes the groups'
+        defaults, so whatever the user sets wins over it.
         """
         found = self._ordered(overrides)
         unused = all(layer.built_in for _, layer in found)
@@ -95,11 +96,14 @@ class Repository(ConfigRepository):
             own = [layer for path, layer in found if path.startswith(f"{group}/")]
             return [layer for layer in own if layer.document != self._base[group]] or own
 
-        layers = [Layer(self._root, ""), *(Layer(d, group) for group, d in self._base.items())]
+        presets = [layer for layer in files_of(PRESET) if layer.built_in]
+        base = [Layer(self._base[group], group) for group in self._base if group != PRESET]
+        layers = [Layer(self._root, ""), *(_with_presets(layer, presets) for layer in base)]
         for path, layer in found:
             layers += [one for group in self._chosen_by[path] for one in files_of(group)]
-            layers.append(layer)
-        return layers + [one for group in chosen for one in files_of(group)]
+            layers.append(_with_presets(layer, presets) if layer in base else layer)
+        layers += [one for group in chosen if group != PRESET for one in files_of(group)]
+        return [layer for layer in layers if layer not in presets]
 
     def no_choice(self, group: str, name: str) -> str:
         """The error message for a config that does not exist."""
@@ -114,7 +118,7 @@ class Repository(ConfigRepository):
     def group_names(self) -> list[str]:
         """The built-in groups and the user's."""
         own = (entry.name for folder in self._user.directories for entry in folder.glob("*/"))
-        return sorted({*group_types(), *filter(self.group_exists, own)})
+        return sorted({*built_in_groups(), *filter(self.group_exists, own)})
 
     # ---- what Hydra calls
 
@@ -242,14 +246,16 @@ class Repository(ConfigRepository):
             problem = str(error).partition("\n")[0]
             raise ConfigError(f"{where}: invalid defaults list: {problem}") from None
         at_top = "/" not in path or path == self._user.name or document.package == "_global_"
-        self._chosen_by[path] = [g for g in group_types() if at_top and _is_choice(tree.get(g))]
+        self._chosen_by[path] = [
+            group for group in built_in_groups() if at_top and _is_choice(tree.get(group))
+        ]
         for group in self._chosen_by[path]:
             choice = str(tree.pop(group))
             defaults.append(GroupDefault(group=f"/{group}", value=choice, override=True))
         for entry in defaults:
             if isinstance(entry, GroupDefault) and entry.group and not entry.package:
                 group = os.path.join("/", os.path.dirname(path), entry.group)[1:]
-                if group in group_types() and isinstance(entry.value, str):
+                if group in built_in_groups() and isinstance(entry.value, str):
                     entry.value = self._choice(group, entry.value)
                 if at_top and not entry.override:
                     self._listed.add(group)
@@ -271,6 +277,14 @@ _read_once = cache(read_document)
 def _read(path: Path) -> Document:
     """A file's contents, which the caller may change. Built-in files are parsed only once."""
     return copy.deepcopy(_read_once(path)) if path.is_relative_to(BUILT_IN) else read_document(path)
+
+
+def _with_presets(layer: Layer, presets: Sequence[Layer]) -> Layer:
+    """A group's file of defaults, with the values that the presets have for that group."""
+    tree = layer.document.tree
+    for preset in presets:
+        tree = tree | preset.document.tree.get(layer.package, {})
+    return replace(layer, document=replace(layer.document, tree=tree))
 
 
 def _is_choice(value: Any) -> bool:

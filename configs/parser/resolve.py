@@ -11,6 +11,7 @@ import math
 import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -76,7 +77,9 @@ def resolve(
         _check_ranges(config)
         _check_places(config)
         _check_resume(config)
-        config = _with_max_restarts(_without_disabled_features(config), overrides)
+        is_set = partial(_is_set, overrides=overrides, origins=origins)
+        config = _without_disabled_features(_with_wanted_features(config, is_set))
+        config = _with_max_restarts(config, overrides)
     except ConfigError as error:
         message = _CREDENTIALS.sub("", _located(str(error), origins))
         if "notif" in message.lower():  # a webhook's whole URL is a credential
@@ -402,6 +405,26 @@ def _check_ranges(config: FtrainConfig) -> None:
             f"launch.node_rank={launch.node_rank} must be below launch.nnodes={launch.nnodes}"
             f"{spares}: it tells apart nodes on several machines (--nnodes)"
         )
+
+
+def _is_set(key: str, overrides: Sequence[str], origins: Mapping[str, str]) -> bool:
+    """Whether the user has set the key, on the command line or in a file."""
+    return key in origins or any(one.lstrip("+").startswith(f"{key}=") for one in overrides)
+
+
+def _with_wanted_features(config: FtrainConfig, is_set: Callable[[str], bool]) -> FtrainConfig:
+    """A preset does not turn off a feature that one of the user's settings asks for."""
+    if is_set("launch.disabled_features"):
+        return config
+    recovery = config.recovery
+    wanted = {
+        "spikes": config.numerics.rewinds_max > 0,
+        "restart_check": is_set("recovery.check") and recovery.check != "off",
+        "skip_init": is_set("recovery.skip_init") and recovery.skip_init,
+    }
+    off = tuple(name for name in config.launch.disabled_features if not wanted.get(name))
+    launch = dataclasses.replace(config.launch, disabled_features=off)
+    return dataclasses.replace(config, launch=launch)
 
 
 def _without_disabled_features(config: FtrainConfig) -> FtrainConfig:

@@ -12,6 +12,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from ftrain.configs.parser.aliases import with_public_keys, with_stored_keys
+from ftrain.configs.parser.keys import group_types
 from ftrain.configs.parser.resolve import groups, resolve, to_yaml
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.recovery.injection.faults import check_schedule
@@ -24,7 +25,7 @@ def test_yaml_defaults_are_the_dataclass_defaults() -> None:
 def test_yaml_names_every_key_once() -> None:
     root = resources.files("ftrain.configs")
     defaults = with_public_keys(msgspec.to_builtins(FtrainConfig()))
-    for group in groups():
+    for group in group_types():
         name = {"faults": "none", "spot": "off"}.get(group, "default")
         text = (root / group / f"{name}.yaml").read_text()
         keys = set(OmegaConf.to_container(OmegaConf.create(text)) or ())
@@ -35,7 +36,9 @@ def test_yaml_names_every_key_once() -> None:
 
 
 def test_every_group_fills_a_field() -> None:
-    assert set(groups()) | {"seed"} == {field.name for field in dataclasses.fields(FtrainConfig)}
+    assert set(groups()) - {"preset"} | {"seed"} == {
+        field.name for field in dataclasses.fields(FtrainConfig)
+    }
 
 
 @pytest.mark.slow
