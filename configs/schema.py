@@ -63,6 +63,7 @@ class LaunchConfig:
     resume_from: str = ""  # a glob of the script's own checkpoints
     resume_args: str | None = None  # added to its arguments if that matches; {path}, {step}
     start_over: str = "auto"  # stop | continue; see may_start_over
+    watch: bool = False  # run the job as torchrun would, and only report; see preset=watch
     attach: bool = False  # attach the first supported trainer that starts to train
     preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe

@@ -23,6 +23,7 @@ run: auto  # which saved run to continue: auto, new (--new), continue (--continu
 resume_from: ""  # a glob of the script's own checkpoints
 resume_args: null  # added to its arguments if that matches, with {path} and {step} filled in
 start_over: auto  # if a restarted script does not resume: stop, or continue; auto: stop unless max_restarts is set
+watch: false  # run the job as torchrun would, and only report; preset=watch sets it
 attach: false  # attach the first supported trainer that starts to train
 preload: []  # modules imported once by the fork server
 preload_imports: true  # also the libraries that the script imports first, if safe

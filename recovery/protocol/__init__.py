@@ -25,6 +25,7 @@ Hangs and hardware:
 - ``watchdog.py``: the hang rules that one node can decide.
 - ``diagnosis/``: the job-wide rules for hangs, stragglers, slow links and corruption.
 - ``timeouts.py``: extends the timeouts of a step that has hung, and of waits that have ended.
+- ``would_have.py``: the actions that a launch leaves out if it only watches, and what that costs.
 - ``hardware.py``: turns readings of GPUs and InfiniBand ports into findings.
 
 The timeouts also grow by NCCL's retry time (``runtime/base/nccl_retries.py``).

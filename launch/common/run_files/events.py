@@ -33,6 +33,7 @@ from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.lapses import Lapse
 from ftrain.recovery.protocol.membership.replay import Decision
 from ftrain.recovery.protocol.resize_effect import ResizeEffect
+from ftrain.recovery.protocol.would_have import WatchCost, WouldHave
 
 EVENTS_FILE = "events.jsonl"
 
@@ -72,6 +73,7 @@ class LaunchEvent(Event, frozen=True, kw_only=True, tag="launch"):
     pid: int = 0
     run_id: str = ""
     command: str = ""  # the script and its arguments, without secrets
+    watch: bool = False  # it only watches the job
 
 
 class PhaseData(Struct, frozen=True):
@@ -325,6 +327,18 @@ class VerdictEvent(TextEvent, frozen=True, kw_only=True, tag="verdict"):
     def is_wait(self) -> bool:
         """Whether it names a wait in a script without a Session, which may be intended."""
         return self.evidence.get("proven") is False
+
+
+class WouldHaveEvent(TextEvent, frozen=True, kw_only=True, tag="would_have"):
+    """A launch that only watches has left out an action, or the job has gone on without it."""
+
+    data: WouldHave
+
+
+class WatchCostEvent(TextEvent, frozen=True, kw_only=True, tag="watch_cost"):
+    """What watching has cost on one node so far."""
+
+    data: WatchCost
 
 
 class StallData(Struct, frozen=True):
