@@ -38,6 +38,7 @@ HIDDEN = "<hidden>"  # stands for a credential
 RELAYED_VARIABLE = "FTRAIN_RELAYED"
 TERMINAL_VARIABLE = "FTRAIN_TERMINAL"
 COMMAND_VARIABLE = "FTRAIN_COMMAND"
+WATCH_VARIABLE = "FTRAIN_WATCH"  # in place of FTRAIN_CONTEXT, until a watched rank's Python starts
 END_TIME_FILE_VARIABLE = "FTRAIN_END_TIME_FILE"
 _COMPRESSED = "zlib:"
 _PLAIN_BYTES_MAX = 32 * 1024  # Linux starts no program with a variable of more than 128 KiB
@@ -62,6 +63,8 @@ _OWN_PREFIXES = ("TORCHELASTIC_", "FTRAIN_")
 _INHERITED = (VERIFY_VARIABLE, END_TIME_FILE_VARIABLE)
 
 _held_secret = ""
+# A watched rank's process, which its children are not, and its context.
+_watched: tuple[int, RankContext | None] = (0, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +115,22 @@ class RankEnvironment:
     restart_count: int = 0
     context: RankContext | None = None  # None: not started by ``ftrain launch``
     session_config: FtrainConfig | None = None  # from ``Session(config=)``
+    # Under ``preset=watch``, the rank acts as under torchrun, and has this in place of `context`.
+    watcher: RankContext | None = None
+
+    @property
+    def monitor(self) -> RankContext | None:
+        """The context of the launcher that reads this rank's telemetry, if there is one."""
+        return self.context or self.watcher
 
     @property
     def config(self) -> FtrainConfig:
         """The settings that apply: the launcher's, else the script's, else the defaults."""
         if self.context is not None:
             return self.context.config
-        return self.session_config or FtrainConfig()
+        if self.session_config is not None:
+            return self.session_config
+        return self.watcher.config if self.watcher is not None else FtrainConfig()
 
     @property
     def run_dir(self) -> str:
@@ -160,6 +172,7 @@ def rank_environment(environment: Mapping[str, str] | None = None) -> RankEnviro
     rank = _number(variables, "RANK", 0, below=world_size, limit="WORLD_SIZE")
     local_rank = _number(variables, "LOCAL_RANK", 0, below=local_world_size, limit=local_size)
     context = _context(variables)
+    watcher = watch_context() if environment is None else None
     if context is not None and context.config.launch.virtual_local_rank:
         local_rank = rank % local_world_size  # LOCAL_RANK is 0 in every rank
     return RankEnvironment(
@@ -171,12 +184,31 @@ def rank_environment(environment: Mapping[str, str] | None = None) -> RankEnviro
         run_id=variables.get("TORCHELASTIC_RUN_ID", ""),
         restart_count=_number(variables, "TORCHELASTIC_RESTART_COUNT", 0),
         context=context,
+        watcher=watcher,
     )
 
 
 def launch_context() -> RankContext | None:
     """What ``ftrain launch`` tells its ranks; None in any other process."""
     return _context(os.environ)
+
+
+def watch_context() -> RankContext | None:
+    """What a launcher that only watches has told this rank; None in any other process."""
+    pid, context = _watched
+    return context if pid == os.getpid() else None
+
+
+def take_watch_context() -> RankContext | None:
+    """Remove ``FTRAIN_WATCH``, and keep its value for :func:`watch_context` if this is the rank.
+
+    A rank leads its own session.  Any other process has only inherited the variable from a shell.
+    """
+    global _watched
+    text = os.environ.pop(WATCH_VARIABLE, None)
+    if text is not None and os.getsid(0) == os.getpid():
+        _watched = os.getpid(), decode_context(text)
+    return watch_context()
 
 
 def hold_secret(secret: str) -> None:
@@ -236,6 +268,11 @@ def set_variable(name: str, value: str, *, overwrite: bool = True) -> None:
     """Set a variable of this process."""
     if overwrite or name not in os.environ:
         os.environ[name] = value
+
+
+def unset_variable(name: str) -> None:
+    """Remove a variable of this process, if it is set."""
+    os.environ.pop(name, None)
 
 
 @contextmanager
@@ -409,8 +446,11 @@ def _place_in_process_group() -> dict[str, str]:
 
 def _context(variables: Mapping[str, str]) -> RankContext | None:
     text = variables.get(CONTEXT_VARIABLE)
-    if text is None:
-        return None
+    return None if text is None else decode_context(text)
+
+
+def decode_context(text: str) -> RankContext:
+    """Undo :func:`encode_context`; raises :class:`ConfigError`."""
     try:
         data = text.encode()
         if text.startswith(_COMPRESSED):

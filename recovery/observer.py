@@ -18,7 +18,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ftrain.comms.host.kernel_files import read_bytes
-from ftrain.comms.monitoring.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import (
+    FILE_BYTES,
+    STACK_FILE_SIGNAL,
+    STACK_SIGNAL,
+    TelemetryPage,
+    Word,
+)
 from ftrain.comms.protocol.diagnosis_messages import (
     QuietRank,
     ReplicaDigest,
@@ -36,7 +42,6 @@ from ftrain.recovery.protocol.timeouts import hang_timeout_s
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
 
-STACK_SIGNAL = signal.SIGRTMIN + 1  # the fork server has every rank write its stacks on it
 _TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _READ_BYTES = 4096
 _BOUNDARIES_READ = 8
@@ -217,16 +222,16 @@ class Observer:
             self.remove(rank)
 
 
-async def read_stack(pid: int, page_fd: int) -> str:
+async def read_stack(pid: int, page_fd: int, *, may_continue: bool = True) -> str:
     """The Python stack of a rank's main thread, also if it holds the GIL; "" if it writes none.
 
-    A stopped rank is continued until it has written it.
+    A stopped rank is continued until it has written it, if that is allowed.
     """
     stack = b""
     with suppress(OSError):  # the rank has ended
         stopped = _stat(Path(f"/proc/{pid}/stat").read_bytes())[0] == "T"
         os.ftruncate(page_fd, FILE_BYTES)
-        if not request_stack(pid, STACK_FILE_SIGNAL):
+        if (stopped and not may_continue) or not request_stack(pid, STACK_FILE_SIGNAL):
             return ""
         try:
             if stopped:

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -268,6 +268,20 @@ def start_module(
     terminal does not reach it.  With ``block_stop_signals`` it must call
     ``hold_stop_signals(False)`` once it can handle them.
     """
+    return subprocess.Popen(
+        [*python_command(), "-m", module, *arguments],
+        stdin=subprocess.DEVNULL,
+        stdout=stdout,
+        stderr=stderr,
+        env=environment,
+        pass_fds=pass_fds,
+        process_group=0,
+        preexec_fn=tie_to_this_thread(block_stop_signals=block_stop_signals),
+    )
+
+
+def tie_to_this_thread(*, block_stop_signals: bool = False) -> Callable[[], None]:
+    """A ``preexec_fn`` that has the kernel kill the child when the calling thread ends."""
     parent = os.getpid()
     prctl = ctypes.CDLL(None).prctl
 
@@ -279,16 +293,7 @@ def start_module(
         if block_stop_signals:
             hold_stop_signals(True)
 
-    return subprocess.Popen(
-        [*python_command(), "-m", module, *arguments],
-        stdin=subprocess.DEVNULL,
-        stdout=stdout,
-        stderr=stderr,
-        env=environment,
-        pass_fds=pass_fds,
-        process_group=0,
-        preexec_fn=before_exec,
-    )
+    return before_exec
 
 
 def _prctl(option: int, argument: int) -> None:

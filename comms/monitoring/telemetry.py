@@ -27,6 +27,7 @@ from ftrain.comms.protocol.phases import Where as Where
 PAGE_BYTES = 64 * 1024
 FILE_BYTES = 24 * 1024 * 1024  # only what is written takes memory
 STEP_RECORDS_AT = FILE_BYTES - 512 * 1024
+STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 STACK_FILE_SIGNAL = signal.SIGRTMIN + 2
 WEIGHT_ONE = 2**53
 _MAGIC = 0x3147455441525446  # "FTRATEG1"
@@ -160,6 +161,9 @@ class Word(IntEnum):
     FAST_FORWARDED = 165  # counts up while a resumed rank draws and drops batches
     WITHOUT_SESSION = 166  # 1 = diagnosis runs without a Session, so the rank's phases are unknown
     TIMED_STEP_OFFSET = 167  # COUNTED_STEP minus the count by which such a rank numbers step times
+    WATCH_START_NS = 168  # under preset=watch: ftrain's imports and set-up in the training thread
+    STEP_COUNTER_NS = 169  # ... and its CPU time in the step counter's hooks
+    RECORDING_NS = 170  # what diagnosis has cost the training thread so far
 
 
 _OUTLIVING = (

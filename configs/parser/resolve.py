@@ -77,6 +77,7 @@ def resolve(
         _check_ranges(config)
         _check_places(config)
         _check_resume(config)
+        _check_watch(config)
         is_set = partial(_is_set, overrides=overrides, origins=origins)
         config = _without_disabled_features(_with_wanted_features(config, is_set))
         config = _with_max_restarts(config, overrides)
@@ -502,6 +503,29 @@ def _check_resume(config: FtrainConfig) -> None:
         raise ConfigError(
             f"{glob_key} gives all ranks new arguments, and recovery.in_place restarts only some:"
             " leave one out"
+        )
+
+
+def _check_watch(config: FtrainConfig) -> None:
+    """Refuse the settings that have no meaning unless ftrain acts on the job."""
+    launch = config.launch
+    numerics = config.numerics
+    acting = {
+        "snapshot.enabled=true": config.snapshot.enabled,
+        "launch.spares (--spares)": launch.spares,
+        "launch.drain": launch.drain,
+        "launch.preload": launch.preload,
+        "replica groups": config.fleet.numbers,
+        "checkpoint.remote": config.checkpoint.remote,
+        "recovery.in_place": config.recovery.in_place,
+        "numerics.skips_max or numerics.rewinds_max": numerics.skips_max or numerics.rewinds_max,
+        "detection.health_command": config.detection.health_command,
+        "spot.cloud": config.spot.preemptible,
+    }
+    if launch.watch and (used := [name for name, is_used in acting.items() if is_used]):
+        raise ConfigError(
+            f"preset=watch (launch.watch) runs the job as torchrun would, so it can't have "
+            f"{' or '.join(used)}: leave that out, or take the next step with preset=core"
         )
 
 

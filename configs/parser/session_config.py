@@ -61,8 +61,21 @@ def configured(
         if key not in STANDALONE_KEYS and not (key.endswith(".enabled") and not value)
     ]
     if ignored and environment.rank == 0:
-        warn(f"Session(config=) sets {', '.join(ignored)}: no effect without `ftrain launch`")
+        where = "under preset=watch" if environment.watcher else "without `ftrain launch`"
+        warn(f"Session(config=) sets {', '.join(ignored)}: no effect {where}")
+    if environment.watcher is not None:
+        settings = _with_launcher_keys(settings, environment.watcher.config)
     return replace(environment, session_config=settings)
+
+
+def _with_launcher_keys(settings: FtrainConfig, launcher: FtrainConfig) -> FtrainConfig:
+    """Under ``preset=watch`` the script's settings win, so that it saves as under torchrun."""
+    tree = msgspec.to_builtins(launcher)
+    for key, value in changed_keys(settings).items():
+        if key in STANDALONE_KEYS:
+            group, _, name = key.partition(".")
+            tree[group][name] = value
+    return msgspec.convert(tree, FtrainConfig)
 
 
 def _compare_with_launcher(config: Any, used: FtrainConfig, warn: Callable[[str], None]) -> None:

@@ -21,6 +21,7 @@ The process:
 Running ranks:
 
 - ``rank_runner.py``: forks, parks and kills the ranks, one generation at a time.
+- ``watched_ranks.py``, ``rank_spawner.py``: do that as torchrun does, under ``preset=watch``.
 - ``ranks.py``: one generation's processes, telemetry pages and exit statuses.
 - ``rank_environment.py``: a rank's environment variables.
 - ``rank_links.py``: the connections through which ranks roll back in place.

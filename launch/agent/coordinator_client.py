@@ -70,6 +70,7 @@ class CoordinatorClient:
         # These are the newest that any coordinator has sent.
         self.mtbf = NO_MTBF
         self.checkpoint_every_s = 0.0
+        self.directive_s = 0.0  # monotonic, when the newest came; 0: none has
         self._channel: Channel | None = None
         self._notices: list[Notice] = []
         self._repeated: dict[str, Notice] = {}  # by kind: what a new coordinator must hear again
@@ -131,6 +132,7 @@ class CoordinatorClient:
 
     def _dispatch(self, message: object) -> None:
         if isinstance(message, Directive):
+            self.directive_s = time.monotonic()
             self._on_directive(message)
         elif isinstance(message, Mtbf):
             self.mtbf = message

@@ -9,6 +9,7 @@ from functools import partial
 from ftrain.comms.host.process import describe_exit
 from ftrain.comms.protocol.messages import OpenStore, StoreOpened
 from ftrain.launch.agent.fork_server_client import ForkServerClient
+from ftrain.launch.agent.rank_spawner import RankSpawner
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.timeouts import ForkServerTimeout
 from ftrain.launch.worker.messages import StoreRequest, StoreServed
@@ -29,17 +30,21 @@ class GroupStores:
         opened: told of the store that was ordered, or why there is none.
         lost: the store that was told is gone, and how it ended.
         notify: receives the kind and text of each notice.
+        opens_ahead: False: a store is opened only when it is ordered.
     """
 
     def __init__(
         self,
-        server: ForkServerClient,
+        server: ForkServerClient | RankSpawner,
         reaper: Reaper,
         bind: str,
         opened: Callable[[StoreOpened], None],
         lost: Callable[[str], None],
         notify: Callable[[str, str], None],
+        *,
+        opens_ahead: bool = True,
     ) -> None:
+        self._opens_ahead = opens_ahead
         self._server = server
         self._reaper = reaper
         self._bind = bind
@@ -111,7 +116,8 @@ class GroupStores:
             self._ask()
 
     def _ask(self) -> None:
-        if self._ahead is None and self._late is None and self._server.ready:
+        is_due = self._wanted or self._opens_ahead
+        if is_due and self._ahead is None and self._late is None and self._server.ready:
             self._late = self._loop.call_later(_ANSWER_S_MAX, self._ask_again)
             self._server.post(StoreRequest(self._bind))
 

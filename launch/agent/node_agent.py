@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,6 +38,7 @@ from ftrain.launch.agent.rescue import Rescue
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.source_probe import SourceProbe
 from ftrain.launch.agent.uploader import Uploader
+from ftrain.launch.agent.watched_ranks import WatchedRanks
 from ftrain.launch.common.cluster.preemption import PREEMPTION_SIGNAL
 from ftrain.launch.common.coordination.fleet_job import END_SIGNAL
 from ftrain.launch.common.output.host_names import own_name, with_hosts
@@ -113,7 +115,8 @@ class Agent:
             on_no_manager=self._no_manager,
             on_message=self._hurry,
         )
-        self._ranks: RankRunner = RankRunner(
+        runner = WatchedRanks if job.config.launch.watch else RankRunner
+        self._ranks: RankRunner = runner(
             job,
             self._machine,
             self._driver,
@@ -167,10 +170,13 @@ class Agent:
             self._loop.create_task(coroutine)
             for coroutine in (self._coordinator.run(), self._tick(), self._ranks.detect_hangs())
         ]
-        fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
-        tasks.append(self._loop.create_task(fetching))
-        tasks.append(self._loop.create_task(self._sources.run()))
-        tasks.append(self._loop.create_task(records.run()))
+        if isinstance(self._ranks, WatchedRanks):
+            tasks.append(self._loop.create_task(self._follow_watched(self._ranks)))
+        else:
+            fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
+            tasks.append(self._loop.create_task(fetching))
+            tasks.append(self._loop.create_task(self._sources.run()))
+            tasks.append(self._loop.create_task(records.run()))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(
@@ -185,6 +191,19 @@ class Agent:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             await self._clean_up()
+
+    async def _follow_watched(self, ranks: WatchedRanks) -> None:
+        """Pass signals on to the ranks, and exit after their end if no coordinator says so."""
+
+        def forward(number: signal.Signals) -> None:
+            ranks.forward(number)
+            self._signalled(number.name)
+
+        for number in (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR2, signal.SIGQUIT):
+            # Under nohup the ranks have to inherit that a signal is ignored.
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                self._loop.add_signal_handler(number, forward, number)
+        self._leave(await ranks.follow())
 
     async def _give_up(self) -> None:
         """The supervisor expects no coordinator any more: save with the other survivors.
@@ -239,7 +258,12 @@ class Agent:
             self._over.set_result(code)
 
     def _fail(self, error: BaseException) -> None:
-        if not self._over.done():
+        if self._job.config.launch.watch and self._ranks.group is not None:
+            # The ranks would die with this process.
+            with suppress(OSError):
+                text = f"ftrain: node {self._node}: the ranks run on, but may no longer be watched"
+                print(f"{text}: {error!r}", file=sys.stderr)
+        elif not self._over.done():
             self._over.set_exception(error)
 
     def _unexpected(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -269,7 +293,7 @@ class Agent:
                 self._machine.tick()
             self._driver.pump()
             self._follow_hardware()
-            if (group := self._ranks.group) is not None:
+            if (group := self._ranks.group) is not None and not self._job.config.launch.watch:
                 pages = [rank.page for rank in group.ranks]
                 group.assume(self._coordinator.mtbf, self._coordinator.checkpoint_every_s)
                 self._snapshots.assume(self._coordinator.mtbf)

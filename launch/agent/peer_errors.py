@@ -25,6 +25,14 @@ _STACKS = re.compile(rb"^Fatal Python error: Aborted", re.MULTILINE)
 _ERROR_LINE = re.compile(rb"^" + _RANK + rb"(?!Traceback \()(\S.*)\n", re.MULTILINE)
 
 
+def last_error_line(output: str) -> str:
+    """The type and message of the error in the last traceback of ``output``; "" without one."""
+    data = output.encode()
+    starts = [found.end() for found in _START.finditer(data) if found["traceback"]]
+    line = _ERROR_LINE.search(data, starts[-1]) if starts else None
+    return line[1].decode(errors="replace") if line else ""
+
+
 class PeerErrorFilter:
     """Holds a peer's error back.  It is dropped if the rank ends soon, and shown otherwise."""
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 
 from ftrain.comms.environment import debugger_terminal
@@ -54,6 +55,7 @@ class RankMonitor:
         self.hardware: tuple[HardwareFinding, ...] = ()  # the node's current findings
         self._job = job
         self._config = job.config.detection
+        self._watching = job.config.launch.watch  # then a finding restarts nothing
         self._node = node
         self._coordinator = coordinator
         self._fail = fail
@@ -151,16 +153,18 @@ class RankMonitor:
             if verdict.action != RESTART:
                 where = f"rank {rank.rank} (node {self._node})"
                 text = f"{where}: {verdict.evidence}. Its stack is in its log"
+                if self._watching:
+                    text += ". The job is only watched, so no restart follows"
                 self._coordinator.notify("warning", text)
             elif rank.alive and not rank.blamed:
-                rank.blamed = True
+                rank.blamed = not self._watching
                 kind, cause = verdict.kind, verdict.evidence
                 found.append(RankFailure(rank.rank, kind, cause, now_ns, step=verdict.step))
             elif rank.status == 0 and not rank.blamed:
                 found.append(group.desertion(rank, now_ns))
-        self._findings += found
         self._report(tuple(found))
-        if found:
+        if found and not self._watching:
+            self._findings += found
             waits = self._config.diagnosis and self._coordinator.connected
             asyncio.get_running_loop().call_later(_VERDICT_S * waits, self._restart, group, ())
 
@@ -192,6 +196,8 @@ class RankMonitor:
         recovered = observer.steps_done > self._steps_done_at_stall
         if stalled:
             self._steps_done_at_stall = max(state.steps_done for state in stalled)
+        elif self._watching and (findings or quiet):
+            self._steps_done_at_stall = observer.steps_done
         elif recovered:
             self._steps_done_at_stall = math.inf
         due = self._was_stalled or recovered or now_s > self._first_report_s
@@ -254,7 +260,9 @@ class RankMonitor:
             rank = group.of(message.rank)
             if self._observer is not None:
                 self._observer.expect_stack(rank.rank)
-            stack = await read_stack(rank.pid, rank.page_fd) if rank.alive else ""
+            # To stop a watched rank again could undo a SIGCONT that has come meanwhile.
+            read = partial(read_stack, may_continue=not self._watching)
+            stack = await read(rank.pid, rank.page_fd) if rank.alive else ""
             self._coordinator.send(StackReply(group.epoch, rank.rank, _of_script(stack)))
         elif self._probe is not None:
             self._coordinator.send(await self._probe.run(message))

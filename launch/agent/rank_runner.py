@@ -38,6 +38,7 @@ from ftrain.launch.agent.rank_environment import (
 )
 from ftrain.launch.agent.rank_links import RankLinks
 from ftrain.launch.agent.rank_monitor import RankMonitor
+from ftrain.launch.agent.rank_spawner import RankSpawner
 from ftrain.launch.agent.ranks import (
     LocalRank,
     PageStore,
@@ -130,19 +131,7 @@ class RankRunner:
         self._error_files = FileQueue("ftrain-error-files")
         self._pages = PageStore()
         self._threads = threads_per_rank(job)
-        self.fork_server = ForkServerClient(
-            job,
-            self._threads,
-            self._reaper,
-            on_forked=self._forked,
-            on_failed=self._forks_failed,
-            on_change=self._on_change,
-            on_down=lambda how: self.stores.server_down(how),
-            on_ready=lambda: self.stores.server_ready(),
-            on_store=lambda served: self.stores.served(served),
-            notify=self._notify,
-            on_hopeless=on_no_server,
-        )
+        self.fork_server = self._make_fork_server(on_no_server)
         self.stores = GroupStores(
             self.fork_server,
             self._reaper,
@@ -150,6 +139,7 @@ class RankRunner:
             opened=self._coordinator.send,
             lost=self._store_lost,
             notify=self._notify,
+            opens_ahead=not job.config.launch.watch,
         )
         self._gpu_memory = open_gpu_memory(job.config.detection.stop_timeout_s, self._notify)
         self._freeing: asyncio.Task[None] | None = None  # waits for the dead ranks' GPU memory
@@ -174,6 +164,23 @@ class RankRunner:
         self.monitor = RankMonitor(job, self._node, coordinator, self._report_hang, self._cut_off)
         self._links = RankLinks(self._from_rank)
         machine.warming(True)
+
+    def _make_fork_server(
+        self, on_no_server: Callable[[str], None]
+    ) -> ForkServerClient | RankSpawner:
+        return ForkServerClient(
+            self._job,
+            self._threads,
+            self._reaper,
+            on_forked=self._forked,
+            on_failed=self._forks_failed,
+            on_change=self._on_change,
+            on_down=lambda how: self.stores.server_down(how),
+            on_ready=lambda: self.stores.server_ready(),
+            on_store=lambda served: self.stores.served(served),
+            notify=self._notify,
+            on_hopeless=on_no_server,
+        )
 
     @property
     def _manager(self) -> SnapshotManagerClient | None:
@@ -730,7 +737,7 @@ class RankRunner:
             return
         killed = [rank for rank in self.group.ranks if rank.alive]
         for rank in killed:
-            self._reaper.kill(rank.pid)
+            self._kill_rank(rank)
         self._error_files.call(
             partial(transient_failures, killed, time.monotonic_ns()),
             partial(self._report_late, self.group),
@@ -738,6 +745,9 @@ class RankRunner:
         self.fork_server.call_off()
         self._exits.killed(self.group, self.group.ranks)
         self._standby.end(partial(self._check_all_dead, self.group))
+
+    def _kill_rank(self, rank: LocalRank) -> None:
+        self._reaper.kill(rank.pid)
 
     def _report_late(self, group: RankGroup, failures: list[RankFailure]) -> None:
         for failure in failures:

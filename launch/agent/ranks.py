@@ -39,6 +39,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.launch.agent.output import OutputTail
+from ftrain.launch.agent.peer_errors import last_error_line
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.worker.rank_main import RankError, read_error_file
 from ftrain.recovery.node_file import NodeRank
@@ -70,6 +71,7 @@ class LocalRank:
     earliest_step: int = -1  # that it can restore in place, once it is parked
     lost: bool = False  # it has failed, and the others park without it
     was_warm: bool = False  # its process comes from a warm-up
+    prints_errors: bool = False  # it is a plain Python process, which writes no error file
     start_protection_ns: int = 0  # is part of the time lost to the start or restart
     stderr: OutputTail = field(default_factory=OutputTail)
 
@@ -119,6 +121,8 @@ class LocalRank:
         An error in a C++ thread, such as NCCL's watchdog, aborts the process and is only in stderr.
         """
         raised = read_error_file(self.placement.error_file)
+        if self.prints_errors and not (raised.line or self.aborted):
+            return RankError(self._printed_error())
         if raised.kind == FailureKind.EXIT:
             raised = RankError() if self.aborted else self._unless_printed(raised)
         if not self.aborted or (raised.line and classify(raised.line) is not ErrorClass.PEER):
@@ -127,6 +131,13 @@ class LocalRank:
         if classify(line) in GPU_KINDS:
             return RankError(line)
         return raised if raised.line else RankError(" ".join(line.split()))
+
+    def _printed_error(self) -> str:
+        """The last traceback's error, if the exit code is that of an uncaught exception."""
+        status = self.status or self.pending_status
+        if not (os.WIFEXITED(status) and os.WEXITSTATUS(status) == 1):
+            return ""
+        return last_error_line(self.stderr.text(_STDERR_WAIT_S))
 
     def _unless_printed(self, caught: RankError) -> RankError:
         """Drop the traceback of a caught error that the script has reported in its own way."""

@@ -15,7 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from ftrain.comms.host.process import become_subreaper, start_module, stat_fields
+from ftrain.comms.host.process import (
+    become_subreaper,
+    start_module,
+    stat_fields,
+    tie_to_this_thread,
+)
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.agent.rank_helpers import may_flush
 from ftrain.launch.common.processes.children import children_of, ended_child, signal_child
@@ -59,12 +64,15 @@ class Reaper:
         self,
         module: str,
         arguments: Sequence[str],
-        on_end: OnEnd,
+        on_end: OnEnd | None,
         *,
         environment: Mapping[str, str],
         pass_fds: Sequence[int] = (),
     ) -> int:
-        """Start ``python -m module arguments`` in a process group of its own; returns its pid."""
+        """Start ``python -m module arguments`` in a process group of its own; returns its pid.
+
+        Without ``on_end``, the caller has to :meth:`watch` it.
+        """
         popen = start_module(module, arguments, environment=environment, pass_fds=pass_fds)
         return self._adopt(popen, on_end)
 
@@ -86,6 +94,27 @@ class Reaper:
             process_group=0,
         )
         return self._adopt(popen, on_end)
+
+    def start_rank(
+        self,
+        arguments: Sequence[str],
+        environment: Mapping[str, str],
+        stdout: int,
+        stderr: int,
+        pass_fds: Sequence[int],
+    ) -> int:
+        """Start a program in a session of its own; returns its pid, for :meth:`watch`."""
+        popen = subprocess.Popen(
+            arguments,
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            env=environment,
+            pass_fds=pass_fds,
+            start_new_session=True,
+            preexec_fn=tie_to_this_thread(),
+        )
+        return self._adopt(popen, None)
 
     def watch(self, pid: int, on_end: OnEnd) -> None:
         """Call ``on_end`` when ``pid``, which is or soon will be a child, ends (or has ended)."""
@@ -121,6 +150,11 @@ class Reaper:
         """SIGTERM a watched child; nothing happens when it has ended."""
         if pid in self._watched:
             signal_child(pid, signal.SIGTERM)
+
+    def signal_group(self, pid: int, number: int) -> None:
+        """Signal a watched child and its process group; nothing happens when it has ended."""
+        if pid in self._watched:
+            _kill_group(pid, number)
 
     def strays(self) -> list[int] | None:
         """Living children that nobody watches: processes that a dead rank started.
@@ -176,8 +210,10 @@ class Reaper:
             self._reap()
         return True
 
-    def _adopt(self, popen: subprocess.Popen[bytes], on_end: OnEnd) -> int:
-        self._started[popen.pid], self._watched[popen.pid] = popen, on_end
+    def _adopt(self, popen: subprocess.Popen[bytes], on_end: OnEnd | None) -> int:
+        self._started[popen.pid] = popen
+        if on_end is not None:
+            self._watched[popen.pid] = on_end
         return popen.pid
 
     def _reap(self) -> None:
@@ -226,9 +262,9 @@ def _children() -> list[int]:
     return found
 
 
-def _kill_group(pid: int) -> None:
-    """SIGKILL the process group that ``pid`` led, if it led one."""
+def _kill_group(pid: int, number: int = signal.SIGKILL) -> None:
+    """Signal the process group that ``pid`` led, if it led one."""
     try:
-        os.killpg(pid, signal.SIGKILL)
+        os.killpg(pid, number)
     except (ProcessLookupError, PermissionError):
         return  # PermissionError: only a zombie of another user is left

@@ -14,6 +14,7 @@ from functools import partial
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import Formation, StandbyState, WarmState
 from ftrain.launch.agent.fork_server_client import ForkServerClient
+from ftrain.launch.agent.rank_spawner import RankSpawner
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.worker.agent_link import (
@@ -35,7 +36,7 @@ class StandbyRanks:
 
     def __init__(
         self,
-        fork_server: ForkServerClient,
+        fork_server: ForkServerClient | RankSpawner,
         reaper: Reaper,
         files: FileQueue,
         on_state: Callable[[StandbyState | WarmState | None], None],

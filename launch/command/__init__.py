@@ -8,4 +8,5 @@ this package, which sends the job to the supervisor instead of starting it.
 - ``hooks.py``: notices a process that is about to train without a launcher.
 - ``launchers.py``: intercepts torchrun and DeepSpeed before they start their workers.
 - ``handover.py``: sends the job to the supervisor, and waits until the job has finished.
+- ``watched_rank.py``: the same start-up hook begins diagnosis in a rank under ``preset=watch``.
 """

@@ -16,6 +16,7 @@ import socket
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -46,7 +47,7 @@ from ftrain.launch.common.validation.arguments import command_text
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.features.base import Features, JobFeature
-from ftrain.launch.coordinator.features.standard import FEATURES
+from ftrain.launch.coordinator.features.standard import FEATURES, WATCH_FEATURES
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.job_log import JobLog
 from ftrain.launch.coordinator.job_state import JobState
@@ -78,7 +79,7 @@ class Coordinator:
     """
 
     def __init__(self, job: JobSpec, job_path: Path, term: JobTerm | None = None) -> None:
-        self.spec = job
+        self.spec = _without_checkpoints(job) if job.config.launch.watch else job
         self.term = term
         self.launch = term.stored.launch if term else launch_id(job_path)
         self.directories = JobOwnership(job, job_path, self.launch)
@@ -109,7 +110,8 @@ class Coordinator:
         )
         self.state_writes = self._driver.queue
 
-        self.features = Features(self, FEATURES)
+        active = WATCH_FEATURES if job.config.launch.watch else FEATURES
+        self.features = Features(self, active, idle=FEATURES)
         self.features.build()
 
     async def run(self, listener: socket.socket) -> None:
@@ -126,7 +128,13 @@ class Coordinator:
         self.log.files.submit(partial(write_pid, self.state.store.directory))
         command = command_text(spec.argv, module=spec.module)
         self.log.write(
-            LaunchEvent(launch=self.launch, pid=os.getpid(), run_id=spec.run_id, command=command)
+            LaunchEvent(
+                launch=self.launch,
+                pid=os.getpid(),
+                run_id=spec.run_id,
+                command=command,
+                watch=spec.config.launch.watch,
+            )
         )
         self._driver.pump()
         self.spawn(self._tick())
@@ -348,6 +356,12 @@ class Coordinator:
                     raise RemoteProtocolError(f"{channel.peer} sent a {type(message).__name__}")
         finally:
             self.log.unwatch(channel)
+
+
+def _without_checkpoints(job: JobSpec) -> JobSpec:
+    """The checkpoints of a watched job are its Session's own, and the coordinator leaves them."""
+    checkpoint = replace(job.config.checkpoint, enabled=False)
+    return replace(job, config=replace(job.config, checkpoint=checkpoint))
 
 
 def _reply(channel: Channel, message: object) -> None:

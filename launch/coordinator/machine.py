@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import partial
 
 from ftrain.launch.coordinator.features.base import JobContext
@@ -21,6 +22,7 @@ from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.outage import OutagePolicy
 from ftrain.recovery.protocol.membership.records import MembershipHard
 from ftrain.recovery.protocol.membership.rules.stalls import StallPolicy
+from ftrain.recovery.protocol.membership.watching import WatchedMembership
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.rewind import RunExtent
 from ftrain.runtime.base.patching.catalog import WARM_SPARES
@@ -34,7 +36,15 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
     config = spec.config
     recovery = job.state.store.recovery
     sizing = ElasticSize(elastic_policy(spec, TICK_S), spec.nodes) if spec.elastic else None
-    return Membership(
+    launch = config.launch
+    machine: Callable[..., Membership] = Membership
+    if launch.watch:
+        machine = partial(
+            WatchedMembership,
+            join_ticks=round(launch.join_timeout_s / TICK_S),
+            exit_ticks=round(launch.rejoin_timeout_s / TICK_S),
+        )
+    return machine(
         nodes=spec.nodes,
         spares=spec.spares,
         hard=hard,
@@ -65,7 +75,9 @@ def build_machine(job: JobContext, hard: MembershipHard) -> Membership:
         outages=OutagePolicy(
             round(config.launch.outage_timeout_s / TICK_S), config.launch.own_outage_restarts
         ),
-        stalls=StallPolicy(config.detection.user_stall_s, config.detection.stall_timeout_s),
+        stalls=StallPolicy(
+            config.detection.user_stall_s, config.detection.stall_timeout_s, launch.watch
+        ),
         movable=config.snapshot.enabled,
     )
 

@@ -31,6 +31,7 @@ _LOG_ONLY_KINDS = (
     "phase",
     "total_steps",
     "save",
+    "watch_cost",
     "withdrawn",
     "written",
     "parity",

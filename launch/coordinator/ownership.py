@@ -29,18 +29,24 @@ class JobOwnership:
                 f"the run directory {job.run_dir} was deleted or taken over by another job, so "
                 "this host can't coordinate: start the job again"
             )
-        self._run = run = Claim(Path(job.run_dir), launch)
-        self.run_dir = run.path  # for every write
         folder = Path(job.config.checkpoint.dir or f"{job.run_dir}/checkpoints")
+        run: Claim | None = Claim(Path(job.run_dir), launch)
+        if job.config.launch.watch:
+            # A Session claims both directories itself there, and would stop if it lost one.
+            run = None
+            folder = Path(job.run_dir, "state", "no-checkpoints")
+        self._run = run
+        self.run_dir = run.path if run else Path(job.run_dir)  # for every write
         # This stays as configured, while `store` may move to a rescue directory.
         self.checkpoint_dir = folder
-        self._claim = Claim(folder, launch) if job.config.checkpoint.enabled else None
+        self._claim = Claim(folder, launch) if run and job.config.checkpoint.enabled else None
         self.store = DurableStore(folder, claim=self._claim)
         self._group = job.config.fleet.group if job.config.fleet.directory else None
         self.emptied: deque[str] = deque()  # messages that the coordinator has to act on
-        with explained(run.directory, 0):
-            run.add()
-            run.take_over()
+        if run is not None:
+            with explained(run.directory, 0):
+                run.add()
+                run.take_over()
 
     def begin(self, *, begun: bool) -> None:
         """Add the checkpoint directory's claim, unless the launch has ``begun`` and lost it."""

@@ -18,6 +18,7 @@ Starting:
 Supervising:
 
 - ``job.py``: runs a job's coordinator and this host's agents, and prints their events.
+- ``watching.py``: does that under ``preset=watch``, where only the ranks' end ends the launch.
 - ``fleet.py``: runs the replica groups and their coordinator.
 - ``fleet_network.py``: opens a fleet's shared port, and warns about what is exposed.
 - ``processes.py``: starts processes, checks their heartbeats, restarts them and cleans up.

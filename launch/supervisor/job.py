@@ -128,7 +128,7 @@ _SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
 @dataclass(slots=True)
-class _Outage:
+class Outage:
     """A period in which the coordinator is unreachable."""
 
     since_s: float
@@ -324,6 +324,13 @@ class JobSupervisor:
     def _heartbeat(self, leases: int) -> Callable[[], HeartbeatMonitor]:
         return partial(HeartbeatMonitor, self._job.config.detection.node_lease_s, leases)
 
+    def _agent_heartbeat(self) -> Callable[[], HeartbeatMonitor]:
+        return self._heartbeat(_AGENT_LEASES)
+
+    def _lose_coordinator(self, why: str, code: int = EXIT_FAILED) -> None:
+        """Ends the launch because its coordinator can't run, or refuses this host."""
+        self._processes.fail(why, code)
+
     async def _run_coordinator(self, fd: int) -> None:
         service = self._coordinator = Service(
             self._processes,
@@ -340,7 +347,7 @@ class JobSupervisor:
             if code == USAGE and not self._served:
                 self._processes.finish(USAGE)  # it printed the error; a restart would repeat it
             elif crash_loop := service.schedule_restart():
-                self._processes.fail(crash_loop, USAGE if code == USAGE else EXIT_FAILED)
+                self._lose_coordinator(crash_loop, USAGE if code == USAGE else EXIT_FAILED)
 
     async def _leave_election(self) -> None:
         """Stops this host's coordinator and waits briefly for its exit, if the job uses etcd.
@@ -369,7 +376,7 @@ class JobSupervisor:
                 environment=environment,
                 stdout=self._out,
                 stderr=self._err,
-                heartbeat=self._heartbeat(_AGENT_LEASES),
+                heartbeat=self._agent_heartbeat(),
                 held=partial(is_held, self._directory.path, node),
             )
             self._agents.append(service)
@@ -640,7 +647,7 @@ class JobSupervisor:
         launch = self._job.config.launch
         identity = Identity(self._job.run_id, "front", launch.node_rank, os.getpid())
         loop = asyncio.get_running_loop()
-        outage = _Outage(loop.time(), launch.join_timeout_s, "launch.join_timeout_s")
+        outage = Outage(loop.time(), launch.join_timeout_s, "launch.join_timeout_s")
         pause_s = 0.02
         while True:
             try:
@@ -655,7 +662,7 @@ class JobSupervisor:
                     self.commands.connected(channel)
                     await self._listen(channel)
             except AuthenticationError as error:
-                self._processes.fail(str(error), error.exit_code)
+                self._lose_coordinator(str(error), error.exit_code)
                 return
             except FtrainError:
                 pass  # the coordinator is being restarted, or is not up yet
@@ -663,7 +670,7 @@ class JobSupervisor:
                 if self._channel is not None:
                     self._channel = None
                     self._waits.disconnected()
-                    outage = _Outage(loop.time(), launch.rejoin_timeout_s, _REJOIN_KEY)
+                    outage = Outage(loop.time(), launch.rejoin_timeout_s, _REJOIN_KEY)
             if not self._joins:
                 self._waits.own.update([Wait("coordinator", _OWN_COORDINATOR)])
             elif not self._processes.finished and (end := self._recorded_end()):
@@ -700,7 +707,7 @@ class JobSupervisor:
         details = HostDetails(names, job.election.supervisor if job.election else "")
         return details.added_to(replace(join_request(job), returning=self._admitted))
 
-    def _waited_enough(self, outage: _Outage, now_s: float) -> bool:
+    def _waited_enough(self, outage: Outage, now_s: float) -> bool:
         """Returns whether the coordinator has been unreachable for long enough to give up.
 
         If so, it prints an error; otherwise it updates the status that says what this host waits
@@ -732,7 +739,7 @@ class JobSupervisor:
         self._waits.own.update([Wait("coordinator", what, outage.since_s + limit_s - now_s, key)])
         return False
 
-    async def _give_up(self, outage: _Outage) -> None:
+    async def _give_up(self, outage: Outage) -> None:
         """Ends this host's launch because the coordinator has stayed unreachable.
 
         If snapshots and checkpoints are enabled, the agent first writes the newest snapshot as a
@@ -766,7 +773,7 @@ class JobSupervisor:
             self._console.line(f"ftrain: {self._rescue_text}")
         self._processes.finish(code)
 
-    def _surviving_coordinator(self, outage: _Outage) -> str:
+    def _surviving_coordinator(self, outage: Outage) -> str:
         """Returns the name of another host whose status file says that its coordinator still runs.
 
         Such a host shows that this one is only cut off, and that the job may go on. Only files that
@@ -777,7 +784,7 @@ class JobSupervisor:
         node = self._job.config.launch.node_rank
         return briefly(partial(other_coordinator, self._directory.path, node, age_s_max), "")
 
-    async def _members_exit_code(self, outage: _Outage) -> int:
+    async def _members_exit_code(self, outage: Outage) -> int:
         """Waits until another host has exited, and returns its exit code for this spare to use.
 
         A spare calls this when the coordinator is gone, and the code comes from the hosts' status

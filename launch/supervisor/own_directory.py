@@ -13,6 +13,7 @@ import os
 import re
 import shlex
 import socket
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
@@ -45,6 +46,7 @@ from ftrain.runtime.script.generated import command_digests, is_same_command, is
 
 _TURN_FILE = Path("state", "start.lock")  # in the default directory
 _OWNER_FILE = Path("state", "command.json")  # in a command's own directory
+_JOB_FILE_BYTES = 16 * 1024
 _PORT = "metrics.port"
 _RUN_DIR_WORD = re.compile(r"--run[-_]dir(=.*)?|\+*launch\.run_dir=.*", re.DOTALL)
 
@@ -226,6 +228,30 @@ class DirectoryChoice:
         return RunDirectoryError(
             f"{text}: wait for it, or {advice} with: {typed.with_options(added) or added}"
         )
+
+
+def open_for_watching(
+    choice: DirectoryChoice, opener: Callable[..., RunDirectory], notes: list[str]
+) -> RunDirectory:
+    """Open the run directory, or else a temporary one: torchrun would start the job."""
+    try:
+        directory = choice.open(opener)
+    except RunDirectoryError as error:
+        problem = str(error).partition(": ")[0]
+    else:
+        try:
+            # The job file has to fit.
+            with tempfile.TemporaryFile(dir=directory.path) as file:
+                file.write(bytes(_JOB_FILE_BYTES))
+                file.flush()
+                os.fsync(file.fileno())
+            return directory
+        except OSError as error:
+            directory.close()
+            problem = f"the run directory {directory.path} can't be written ({error.strerror})"
+    directory = opener(Path(tempfile.mkdtemp(prefix="ftrain-watch-")))
+    notes.append(f"{problem}, so this launch's events go to {directory.path}")
+    return directory
 
 
 def _make(path: Path) -> None:

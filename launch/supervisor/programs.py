@@ -39,10 +39,17 @@ _TRL_LAUNCHER_OPTIONS = frozenset(
 _NO_PYTHON = re.compile(rb"\x7fELF|#![^\n]*[/ ](ba|da|z)?sh\b")
 
 
+def takes_commands(config: FtrainConfig) -> bool:
+    """Whether the words may be a whole command, or the name of an installed one."""
+    return config.launch.attach or config.launch.watch
+
+
 def command_of(request: LaunchRequest, config: FtrainConfig) -> list[str]:
     """Under ``--attach``, the command that starts the job; empty if the ranks run the words."""
-    if not (config.launch.attach and request.argv) or config.fleet.directory:
+    if not (takes_commands(config) and request.argv) or config.fleet.directory:
         return []
+    if request.no_python and not config.launch.attach:
+        return []  # a watched rank may be any program, as under torchrun
     name, *arguments = request.argv
     if request.module:
         words = [sys.executable, "-m", *request.argv]
@@ -72,7 +79,9 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
 
     Raises :class:`UsageError` for a program that ranks can't run.
     """
-    if not (config.launch.attach and request.argv) or request.module:
+    if not (takes_commands(config) and request.argv) or request.module:
+        return request
+    if request.no_python and not config.launch.attach:
         return request
     name, *arguments = request.argv
     if request.no_python or not (os.path.isfile(name) or "/" in name):

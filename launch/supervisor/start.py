@@ -90,7 +90,7 @@ from ftrain.launch.supervisor.found_job import (
 from ftrain.launch.supervisor.metrics import metrics_listener
 from ftrain.launch.supervisor.notifying import configured_receivers, notifications, report_nothing
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
-from ftrain.launch.supervisor.own_directory import DirectoryChoice
+from ftrain.launch.supervisor.own_directory import DirectoryChoice, open_for_watching
 from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.launch.supervisor.remote_prefix import close_prefix, open_prefix
 from ftrain.launch.supervisor.remote_records import download_records, upload_last_records
@@ -112,6 +112,7 @@ from ftrain.snapshot.memory import in_words
 _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a fork server with torch in it
 _RANK_BYTES = 16 * 1024 * 1024  # a lower bound: a forked rank shares most of its pages
 _LOOPBACK = LaunchConfig().bind
+_HELPER_FAULTS = ("smp", "slow_snapshot_manager", "worker_server", "slow_fork_server")
 _BY_HAND_S = 5.0  # to record that the user has stopped the run
 
 
@@ -274,21 +275,24 @@ def _launch_job(
         rdzv_id=settings.rdzv_id,
         first=place.first if etcd else None,
     )
-    directory = choice.open(opener)
+    directory = open_for_watching(choice, opener, notes) if settings.watch else choice.open(opener)
     stack.callback(directory.close)
     scheduled = SchedulerJob(config, directory.path, request.argv, script.digest)
     secret = secret or secrets.token_hex(32)
-    owner = _open_checkpoints(config, directory, secret) if place.first else ""
+    # A watched Session locks and resumes its checkpoints itself.
+    has_checkpoints = place.first and not settings.watch
+    owner = _open_checkpoints(config, directory, secret) if has_checkpoints else ""
     job = _job(request, script, config, directory, secret, listener)
     job = dataclasses.replace(job, remote_owner=owner)
-    if place.first:
+    if has_checkpoints:
         scheduled.raise_if_ended()  # it may have ended while this host waited for the bucket
         notes += changed_arguments(job)
         notes += changed_size(job, world_size, directory.former_world_size)
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear_if_untrusted()
-    notes += _handoff_notes(job.config, first=place.first)
-    check_log_directory(Path(job.config.launch.log_dir))
+    if not settings.watch:
+        notes += _handoff_notes(job.config, first=place.first)
+        check_log_directory(Path(job.config.launch.log_dir))
     metrics = stack.enter_context(metrics_listener(config))
     leader = None
     if etcd is not None:
@@ -398,6 +402,8 @@ def _find_script(request: LaunchRequest, config: FtrainConfig) -> tuple[LaunchRe
         f"--no-python: {name} runs as under torchrun. It is restarted when it fails, but gets no"
         " snapshots, no hang detection and no time to save on a stop"
     )
+    if config.launch.watch:
+        note = f"--no-python: {name} is watched only if it starts this Python with `exec`"
     argv = ("ftrain.launch.worker.execute", script.path, *arguments)
     return dataclasses.replace(
         request, argv=argv, module=True, notes=(*request.notes, note)
@@ -492,6 +498,7 @@ async def _run(
     scheduled: SchedulerJob,
 ) -> int:
     from ftrain.launch.supervisor.job import JobSupervisor
+    from ftrain.launch.supervisor.watching import WatchingSupervisor
 
     events = job.config.events
     job = dataclasses.replace(job, front_pid=os.getpid())
@@ -501,7 +508,8 @@ async def _run(
     name = job_file_name(job.config.launch.node_rank, elected=leader is not None)
     async with following_leaders(job, leader) if leader else nullcontext(job) as job:
         path = write_job(job, name)
-        supervisor = JobSupervisor(job, path, directory, console, listener, scheduled)
+        kind = WatchingSupervisor if job.config.launch.watch else JobSupervisor
+        supervisor = kind(job, path, directory, console, listener, scheduled)
         code = await supervisor.run(metrics)
     durable = job.config.checkpoint
     if supervisor.interrupted:
@@ -511,7 +519,9 @@ async def _run(
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
     if durable.remote and ended and code != EXIT_FORCED:
         code = await _end_uploads(job, supervisor.launch, code, leads=supervisor.led_last)
-    if code == 0 and supervisor.led_last:  # no rank will start again
+    if (
+        code == 0 and supervisor.led_last and not job.config.launch.watch
+    ):  # no rank will start again
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear()
     if not job.config.fleet.directory:  # else the fleet's supervisor decides
@@ -667,6 +677,11 @@ def _check_fault_targets(config: FtrainConfig) -> None:
     for fault in config.faults.schedule:
         if fault.mtbf_s > 0:  # random faults, as in faults=chaos, hit what there is
             continue
+        if settings.watch and fault.kind in _HELPER_FAULTS:
+            raise ConfigError(
+                f"fault {public_name(fault.kind)}: preset=watch starts no such process: leave one "
+                "out"
+            )
         if fault.kind in ("smp", "slow_snapshot_manager") and not config.snapshot.enabled:
             raise ConfigError(
                 f"fault {public_name(fault.kind)}: snapshot=off starts no snapshot manager: "
@@ -751,10 +766,13 @@ def _job(
     host = settings.host
     if spread and host == _LOOPBACK and settings.rdzv_endpoint:
         host = _own_address(settings.rdzv_endpoint)
+    run_dir = str(directory.path)
+    if settings.watch:  # a Session has torchrun's directory, unless the user has named another
+        run_dir = settings.run_dir and os.path.abspath(settings.run_dir)
     settings = dataclasses.replace(
         settings,
         run_id=directory.record.run_id,
-        run_dir=str(directory.path),
+        run_dir=run_dir,
         log_dir=str(Path(settings.log_dir or directory.path / "logs").absolute()),
         host=host,
         bind=host if spread and settings.bind == _LOOPBACK else settings.bind,

@@ -40,7 +40,7 @@ from ftrain.comms.host.process import (
 )
 from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.comms.host.source_files import FileStamp
-from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.comms.monitoring.telemetry import STACK_SIGNAL, TelemetryPage, Word
 from ftrain.comms.transport.local import LocalSocket, from_descriptor
 from ftrain.launch.worker import rank_main
 from ftrain.launch.worker.import_checks import thread_count
@@ -68,7 +68,6 @@ from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
 from ftrain.runtime.base.patching.switches import disable
 
-STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 _AGENT_GONE = 3  # exit code of a copy
 _LATE_IMPORTS = 4  # exit code of a copy
 _RANK_OOM_SCORE = 300  # a rank is killed before the processes that can bring it back

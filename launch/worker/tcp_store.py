@@ -2,17 +2,20 @@
 
 torch shares one store between restarts, so new ranks can read the keys of dead ones. Here each
 generation has its own store, port and process. The fork server forks that process, because it has
-already imported torch.
+already imported torch.  A watched job has no fork server, and runs this module instead.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 from datetime import timedelta
+from socket import socket as Socket
 from typing import TYPE_CHECKING, NoReturn
 
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.host.process import ignore_stop_signals
 from ftrain.comms.transport.addresses import format_address, listen_tcp
 from ftrain.comms.transport.local import LocalSocket
 from ftrain.launch.worker.messages import StoreServed
@@ -45,7 +48,10 @@ def make_store(bind: str, port: int = 0) -> TCPStore:
 
     Raises UsageError when the address can't be listened on.
     """
-    listener = listen_tcp(format_address(bind, port))
+    return _store_on(listen_tcp(format_address(bind, port)))
+
+
+def _store_on(listener: Socket) -> TCPStore:
     try:
         from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
@@ -70,3 +76,15 @@ def make_store(bind: str, port: int = 0) -> TCPStore:
 def _reachable(host: str) -> str:
     """An address of this host for one that it listens on."""
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+
+
+def main() -> NoReturn:
+    """Serve on the listening socket whose descriptor is the only argument."""
+    ignore_stop_signals()  # ranks may need the store while they handle one
+    _store = _store_on(Socket(fileno=int(sys.argv[1])))
+    while True:
+        signal.pause()
+
+
+if __name__ == "__main__":
+    main()

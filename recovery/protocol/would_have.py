@@ -29,7 +29,7 @@ class WouldHave:
     """An action that was not taken.  It is reported again if the job goes on by itself."""
 
     action: Action
-    cause: str  # a verdict's syndrome, or silent_node | stall | gpu_reset
+    cause: str  # a verdict's syndrome, or silent_node | stall | failure
     epoch: int
     step: int
     ranks: tuple[int, ...] = ()

@@ -23,7 +23,7 @@ class NcclRetries:
     """The retry times of one generation's process groups."""
 
     def __init__(self, environment: RankEnvironment) -> None:
-        context = environment.context
+        context = environment.monitor
         self._places = context.formation.places if context is not None else ()
         self._retry_s: int | None = None
 

@@ -66,7 +66,7 @@ class Generation:
             environment.rank,
             backend.epoch,
             backend.events_bytes_max,
-            background=environment.context is not None,
+            background=environment.monitor is not None,
             telemetry_fd=environment.context.telemetry_fd if environment.context else -1,
         )
         self.polls.append(self.records.poll)
@@ -146,7 +146,7 @@ class Generation:
 
     def start_heartbeat(self, poll: Callable[[], None] | None = None) -> None:
         """Run the heartbeat until :meth:`close`: the watchdog takes a missing one for a hang."""
-        if self.environment.context is not None:
+        if self.environment.monitor is not None:
             self._heartbeat = Heartbeat(self.page, poll, *self.polls)
 
     def is_due(self, step: int) -> bool:

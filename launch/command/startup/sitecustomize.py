@@ -1,4 +1,4 @@
-"""Python runs this at the start of each of the command's processes: its folder is in PYTHONPATH."""
+"""Python runs this at the start of a command's processes and of watched ranks, from PYTHONPATH."""
 
 import contextlib
 import importlib.util
@@ -14,6 +14,9 @@ if __name__ == "sitecustomize":
             _hidden.loader.exec_module(importlib.util.module_from_spec(_hidden))
     finally:
         with contextlib.suppress(ImportError):  # another environment, which the supervisor notices
-            from ftrain.launch.command.hooks import install
+            from ftrain.launch.command.watched_rank import watch_rank
 
-            install()
+            if not watch_rank():
+                from ftrain.launch.command.hooks import install
+
+                install()

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import os
 
-from ftrain.comms.environment import inherited_environment, launch_context, rank_environment
+from ftrain.comms.environment import (
+    inherited_environment,
+    launch_context,
+    rank_environment,
+    watch_context,
+)
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import LaunchConfig
 from ftrain.runtime.base.patching.catalog import NUMA_BINDING, check
@@ -31,7 +36,7 @@ def virtual_device(settings: LaunchConfig, local_rank: int) -> str | None:
 
 def bind_to_numa_node() -> None:
     """Apply ``launch.numa_binding`` to this rank. Raises :class:`UsageError` if that fails."""
-    context = launch_context()
+    context = launch_context() or watch_context()
     if context is None or not context.config.launch.numa_binding:
         return
     settings = context.config.launch

@@ -54,7 +54,7 @@ def requeue_note(job: JobSpec) -> str:
     batch script, or in a parent process.
     """
     job_id = Allocation().job_id
-    if not job_id or job.config.launch.node_rank:
+    if not job_id or job.config.launch.node_rank or job.config.launch.watch:
         return ""
     return (
         f"Slurm job {job_id}: on SIGUSR1, and before the time limit, this launch stops with exit"

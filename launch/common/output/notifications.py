@@ -122,6 +122,8 @@ class EventNotifications:
             self._send(notification(self._run, action, fields["text"], step=data["step"]))
         elif kind == "choice" and fields["data"]["left_behind"]:
             self._send(notification(self._run, "left_behind", fields["text"]))
+        elif kind == "would_have":
+            self._send_would_have(fields["text"], dict(fields["data"]))
         elif kind == "stall":
             self._loop.call_soon_threadsafe(self._send_stall, fields["text"], dict(fields["data"]))
         elif kind in ("rate_jump", "unequal_draws", "adoption", "spot"):
@@ -135,6 +137,11 @@ class EventNotifications:
         kind = "lapse_ended" if data.pop("ended") else "lapse"
         if data.pop("repair") == Repair.NONE and data["tier"] != FINAL:
             self._send(notification(self._run, kind, text, **data))
+
+    def _send_would_have(self, text: str, data: dict[str, Any]) -> None:
+        """A verdict and a failed launch's end are sent anyway."""
+        if data["went_on"] or data["cause"] in ("silent_node", "stall"):
+            self._send(notification(self._run, "would_have", text, **data))
 
     def _send_stall(self, text: str, data: dict[str, Any]) -> None:
         """A stalled set-up or end of the script is not sent again as a long routine wait."""

@@ -37,8 +37,13 @@ class FoundJob:
 
 def with_hooks(environment: Mapping[str, str], target: str) -> dict[str, str]:
     """The environment for Python processes that report to the socket or file ``target``."""
+    return {**with_startup(environment), COMMAND_VARIABLE: target}
+
+
+def with_startup(environment: Mapping[str, str]) -> dict[str, str]:
+    """The environment for Python processes that run ftrain's ``sitecustomize`` first."""
     path = os.pathsep.join(filter(None, (STARTUP, environment.get("PYTHONPATH"))))
-    return {**environment, "PYTHONPATH": path, COMMAND_VARIABLE: target}
+    return {**environment, "PYTHONPATH": path}
 
 
 def without_hooks(environment: Mapping[str, str]) -> dict[str, str]:

@@ -28,7 +28,9 @@ class HeartbeatMonitor:
         after ``silent_leases`` of that: it may wait for a disk."""
         self._socket, self._child_end = socket.socketpair()
         self._socket.setblocking(False)
-        self._lease_checks = max(2, math.ceil(lease_s / PERIOD_S))
+        self._lease_checks = (
+            max(2, math.ceil(lease_s / PERIOD_S)) if lease_s < math.inf else lease_s
+        )
         self._silent_checks_max = silent_leases * self._lease_checks
         self.began_s: float | None = None  # of its first answer: before, it is busy with its start
         self._silent_checks = 0

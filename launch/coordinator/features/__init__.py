@@ -42,6 +42,7 @@ Acting on trouble:
 Telling the user:
 
 - ``launch_start.py``: says what the launch starts from.
+- ``watching.py``: says instead that the job is only watched, under ``preset=watch``.
 - ``run_choice.py``: follows the ranks' choice of the run to continue.
 - ``launch_end.py``: ends the launch, with its last line and summary.
 - ``incidents.py``: records each incident and resume.

@@ -221,11 +221,18 @@ class Features:
     """The features of one job.  Iteration gives them in order; ``features[Class]`` gives one.
 
     A feature is built when it is first asked for, so it may ask for others while it is built.
+    The ``idle`` ones can be asked for too, but get no hook, effect or message.
     """
 
-    def __init__(self, job: JobContext, classes: Sequence[type[JobFeature]]) -> None:
+    def __init__(
+        self,
+        job: JobContext,
+        classes: Sequence[type[JobFeature]],
+        idle: Sequence[type[JobFeature]] = (),
+    ) -> None:
         self._job = job
         self._classes = classes
+        self._idle = idle
         self._by_class: dict[type[JobFeature], JobFeature] = {}
         self._in_order: tuple[JobFeature, ...] = ()
         self._by_hook: dict[Callable[..., object], tuple[JobFeature, ...]] = {}
@@ -252,7 +259,8 @@ class Features:
 
     def __getitem__(self, kind: type[_Feature]) -> _Feature:
         if kind not in self._by_class:
-            assert kind in self._classes, f"{kind.__name__} is not in the list of features"
+            is_listed = kind in self._classes or kind in self._idle
+            assert is_listed, f"{kind.__name__} is not in the list of features"
             feature = kind.for_job(self._job)
             feature._job = self._job
             self._by_class[kind] = feature

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Self, get_args
@@ -21,7 +21,12 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TimingOrder,
 )
 from ftrain.comms.protocol.messages import Notice
-from ftrain.launch.common.run_files.events import Event, ProbeEvent, SlowdownEvent
+from ftrain.launch.common.run_files.events import (
+    Event,
+    ProbeEvent,
+    SlowdownEvent,
+    WouldHaveEvent,
+)
 from ftrain.launch.common.run_files.telemetry_log import TelemetryLog, verdict_event
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
 from ftrain.launch.coordinator.features.hardware import JobHardware
@@ -36,6 +41,7 @@ from ftrain.recovery.protocol.diagnosis.rules import (
     StallEnded,
     TimeSteps,
 )
+from ftrain.recovery.protocol.would_have import Action, WouldHave
 
 AgentMessage = TelemetryReport | ProbeResult | StackReply
 
@@ -92,7 +98,8 @@ class JobDiagnosis(JobFeature):
         self._repair = repair
         self._hardware = hardware
         self._manager_of = manager_of
-        self._rules = DiagnosisRules(self._config)
+        self._watching = job.config.launch.watch
+        self._rules = DiagnosisRules(self._config, watching=self._watching)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
         # The generation and the node of each refused swap that the user was told of.
@@ -113,7 +120,7 @@ class JobDiagnosis(JobFeature):
             show=job.log.show,
             tell=job.log.announce,
             swap=lambda *request: diagnosis._request_swap(*request),
-            repair=job.features[ReplicaRepair],
+            repair=None if job.spec.config.launch.watch else job.features[ReplicaRepair],
             hardware=job.features[JobHardware].of_nodes,
             manager_of=partial(_manager_address, job),
         )
@@ -151,6 +158,8 @@ class JobDiagnosis(JobFeature):
                     self._send(node, TimingOrder(self._rules.epoch))
             elif isinstance(output, StallEnded):
                 self._tell(Notice("info", output.text, {}))
+            elif isinstance(output, WouldHave):
+                self._leave_out(output)
             elif isinstance(output, Measured):
                 delays = tuple((*link, round(delay, 6)) for link, delay in output.delays.items())
                 self._log(ProbeEvent(nbytes=PROBE_BYTES, delays=delays))
@@ -161,7 +170,7 @@ class JobDiagnosis(JobFeature):
             elif self._is_repaired(output):
                 self._announce(self._rules.epoch, output, "restart", {})
             else:
-                if output.failures:
+                if output.failures and not self._watching:
                     self.hung_epoch = self._rules.epoch
                 self._start(self._act(self._rules.epoch, output))
 
@@ -177,6 +186,13 @@ class JobDiagnosis(JobFeature):
         swap = partial(self._job.machine.request_swap, hung=generation <= self.hung_epoch)
         self._job.input(lambda: why_not.append(swap(node, generation, cause)))
         return "".join(why_not)
+
+    def _leave_out(self, action: WouldHave) -> None:
+        """Log an action of a verdict, which has its own line, or tell that the job has gone on."""
+        if action.went_on:
+            self._tell(Notice("would_have", action.ended_text(), asdict(action)))
+        else:
+            self._log(WouldHaveEvent(text=action.text, data=action))
 
     def _is_repaired(self, found: Diagnosis) -> bool:
         if self._repair is None or found.syndrome is not Syndrome.CORRUPTION:
@@ -202,6 +218,9 @@ class JobDiagnosis(JobFeature):
         # The healthy rank first: reading a stopped suspect's stack lets it run for a moment.
         stacks = await self._read_stacks(epoch, found.stacks_of[:1])
         stacks |= await self._read_stacks(epoch, found.stacks_of[1:])
+        if self._watching:
+            self._announce(epoch, _with_left_out_action(found), "report", stacks)
+            return
         action = "restart" if found.failures else "report"
         # A restart would not bring a cut link back.
         why_not = ""
@@ -281,6 +300,9 @@ class JobDiagnosis(JobFeature):
             return
         epoch = self._rules.epoch
         node = found.nodes[-1]
+        if self._watching:
+            self._leave_out_swap(epoch, node, found)
+            return
         why_not = _NO_SNAPSHOT
         if not self._rules.without_session:
             why_not = self._swap(node, epoch, found.text)
@@ -289,6 +311,27 @@ class JobDiagnosis(JobFeature):
         elif (epoch, node) not in self._refused_swaps:
             self._refused_swaps.add((epoch, node))
             self._show(Notice("warning", f"node {node} is not swapped: {why_not}", {}))
+
+    def _leave_out_swap(self, epoch: int, node: int, found: Diagnosis) -> None:
+        if (epoch, node) in self._refused_swaps or self._rules.without_session:
+            return
+        self._refused_swaps.add((epoch, node))
+        action = WouldHave(
+            action=Action.SWAP,
+            cause=found.syndrome.value,
+            epoch=epoch,
+            step=found.step,
+            ranks=found.ranks,
+            nodes=(node,),
+        )
+        self._tell(Notice("would_have", f"node {node} stays slow: {action.text}", asdict(action)))
+
+
+def _with_left_out_action(found: Diagnosis) -> Diagnosis:
+    """The verdict on a job that is only watched, with what ftrain would have done."""
+    done = "restarted the ranks" if found.failures else "only reported this"
+    text = f"{found.text.rstrip('.')}. Without preset=watch, ftrain would have {done}"
+    return replace(found, text=text, failures=())
 
 
 def _manager_address(job: JobContext, node: int) -> str:

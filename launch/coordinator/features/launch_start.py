@@ -18,7 +18,7 @@ class LaunchStart(JobFeature):
     def on_formation(self, formation: Formation) -> None:
         """Name the run directory and the state that the first generation restores."""
         job = self._job
-        if formation.restarts or job.machine.hard.new_starts:
+        if formation.restarts or job.machine.hard.new_starts or job.spec.config.launch.watch:
             return
         new = job.spec.config.launch.run == "new"
         start = begins(formation.restore, job.state.store.recovery.published, new=new)
@@ -50,8 +50,9 @@ class LaunchStart(JobFeature):
             job.log.announce(notice)
         # With snapshots, the memory plan says what protects the run.
         has_session = any(report.step_max and report.counted_step < 0 for report in reports)
-        if has_session and not job.spec.config.snapshot.enabled:
-            job.log.announce(Notice("info", _without_snapshots(job.spec.config.checkpoint), {}))
+        config = job.spec.config
+        if has_session and not (config.snapshot.enabled or config.launch.watch):
+            job.log.announce(Notice("info", _without_snapshots(config.checkpoint), {}))
 
 
 def _without_snapshots(config: CheckpointConfig) -> str:

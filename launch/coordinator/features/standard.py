@@ -44,6 +44,7 @@ from ftrain.launch.coordinator.features.time_limit import TimeLimit
 from ftrain.launch.coordinator.features.upload_risk import UploadRisk
 from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.features.waits import JobWaits
+from ftrain.launch.coordinator.features.watching import Watching
 from ftrain.launch.coordinator.features.withdrawals import Withdrawals
 
 # Each hook is called in this order, so it is also the order of the features' events.
@@ -97,6 +98,26 @@ FEATURES: tuple[type[JobFeature], ...] = (
     Audits,
     RestartObstacles,
     # The coordinator's own affairs.
+    Stalls,
+    StateDisk,
+    Leadership,
+    LaunchEnd,
+)
+
+# A job that is only watched has those that start the ranks and report.  All others stay idle.
+WATCH_FEATURES: tuple[type[JobFeature], ...] = (
+    Rendezvous,
+    OwnCheckpoints,
+    FirstCause,
+    JobWaits,
+    Progress,
+    JobDiagnosis,
+    StalledRanks,
+    Incidents,
+    JobHardware,
+    Watching,
+    LaunchStart,
+    NodeChanges,
     Stalls,
     StateDisk,
     Leadership,

@@ -20,6 +20,7 @@ Hangs:
 - ``retries.py``: gives a collective the time for which NCCL retries.
 - ``without_session.py``: restarts a script without a Session only on proof, and names its waits.
 - ``wait_reports.py``: decides when those are reported and notified.
+- ``left_out.py``: in a job that is only watched, follows a hang that no restart ends.
 
 Slowness and corruption:
 

@@ -26,6 +26,7 @@ from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
 from ftrain.recovery.protocol.diagnosis.idle_ranks import IdleRules, LongWait
+from ftrain.recovery.protocol.diagnosis.left_out import LeftOutRestarts
 from ftrain.recovery.protocol.diagnosis.links import (
     Link,
     LinkFault,
@@ -41,6 +42,7 @@ from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
 from ftrain.recovery.protocol.diagnosis.wait_reports import WaitReports
 from ftrain.recovery.protocol.diagnosis.without_session import ScriptHangRules
 from ftrain.recovery.protocol.timeouts import EndedWaits, hang_timeout_s
+from ftrain.recovery.protocol.would_have import WouldHave
 
 _STALE_POLLS = 6  # a node that has been silent for longer has no telemetry
 _OPEN_STEPS_MAX = 1024
@@ -86,14 +88,18 @@ class StallEnded:
     text: str
 
 
-Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps | StallEnded
+Output = Diagnosis | TimeLost | Send | Measured | LongWait | TimeSteps | StallEnded | WouldHave
 
 
 class DiagnosisRules:
-    """All rules of one job; ``now_s`` is the coordinator's monotonic clock."""
+    """All rules of one job; ``now_s`` is the coordinator's monotonic clock.
 
-    def __init__(self, config: DetectionConfig) -> None:
+    While ``watching``, no restart follows a verdict, so the rules go on judging the same ranks.
+    """
+
+    def __init__(self, config: DetectionConfig, *, watching: bool = False) -> None:
         self._config = config
+        self._watching = watching
         self._generation: _Generation | None = None
 
     @property
@@ -125,6 +131,8 @@ class DiagnosisRules:
         if message.epoch > self.epoch and isinstance(message, TelemetryReport):
             outputs += self.close()
             self._generation = _Generation(self._config, message, self._generation)
+            if self._watching:
+                self._generation.left_out = LeftOutRestarts(self._config, message.epoch)
         generation = self._generation
         if generation is not None and message.epoch == generation.epoch and not generation.over:
             outputs += generation.receive(now_s, message)
@@ -143,6 +151,7 @@ class _Generation:
     ) -> None:
         self.epoch = first.epoch
         self.over = False
+        self.left_out: LeftOutRestarts | None = None  # in a job that is only watched
         self._earlier_step_s: float = previous.step_s if previous else 0.0
         self.step_s: float = self._earlier_step_s  # the newest median
         self.node_of: dict[int, int] = {}
@@ -187,6 +196,8 @@ class _Generation:
         return self._reports[node][1].probe_address if node in self._reports else ""
 
     def receive(self, now_s: float, message: TelemetryReport | ProbeResult) -> Iterator[Output]:
+        if self.left_out is not None:
+            yield from self.left_out.receive(now_s, message)
         if isinstance(message, ProbeResult):
             self._probes.add(now_s, message)
         else:
@@ -398,7 +409,10 @@ class _Generation:
         ]
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
-        if found.failures:
+        if found.failures and self.left_out is not None:
+            reports = (report for _, report in self._reports.values())
+            yield from self.left_out.add(self._counts.traced(found), reports)
+        elif found.failures:
             self._open_hang = found if found.syndrome is Syndrome.COMMUNICATION_HANG else None
             yield self._counts.traced(found)
             yield from self.close()

@@ -8,6 +8,7 @@ of earlier sizes are then ignored.
 The machines:
 
 - ``membership.py``: forms and breaks generations.  Read it first.
+- ``watching.py``: its subclass for ``preset=watch``, which breaks one only after a death.
 - ``transitions.py``: its phases, and the transitions between them.
 - ``rules/``: its recovery rules, one file for each subject.
 - ``decisions.py``: the values that the rules return.

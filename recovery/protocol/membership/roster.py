@@ -357,6 +357,12 @@ class Roster:
             return False
         return report.exit_progress > known.exit_progress
 
+    def has_died(self, place: NodePlace) -> bool:
+        """Whether the agent that has this place is known to be dead, and not just silent."""
+        entry = self._entries[place.node]
+        is_replaced = entry.report is not None and entry.report.incarnation != place.incarnation
+        return is_replaced or entry.gone_incarnation >= place.incarnation
+
     def _replaced(self, place: NodePlace) -> str:
         """How a node was lost whose next agent is there already."""
         entry = self._entries[place.node]

@@ -15,7 +15,10 @@ _actions: dict[str, list[_Action]] = {}
 
 
 def when_imported(name: str, action: _Action) -> None:
-    """Call ``action(module)`` now if the module is imported, and else right after its import."""
+    """Call ``action(module)`` now if the module is imported, and else right after its import.
+
+    ``package.*`` stands for each module of that package that is imported from now on.
+    """
     if (module := sys.modules.get(name)) is not None:
         action(module)
     else:
@@ -29,6 +32,11 @@ def forget(name: str, action: _Action) -> None:
         _actions[name].remove(action)
 
 
+def _actions_of(name: str) -> list[_Action]:
+    package = name.partition(".")[0]
+    return [*_actions.get(name, ()), *_actions.get(f"{package}.*", ())]
+
+
 class _Finder:
     """Asks the other finders, and wraps the loader that they return."""
 
@@ -38,7 +46,7 @@ class _Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not _actions.get(name) or name in self._asking:
+        if not _actions_of(name) or name in self._asking:
             return None
         self._asking.add(name)
         try:
@@ -65,7 +73,7 @@ class _Loader:
         self._loader.exec_module(module)
         for observer in BEFORE_ACTIONS:
             observer(name)
-        for action in tuple(_actions.get(name, ())):
+        for action in _actions_of(name):
             action(module)
 
 

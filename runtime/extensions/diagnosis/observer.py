@@ -103,7 +103,7 @@ class _GpuWorkObserver(StepObserver):
 @observer(Order.DIAGNOSIS + 2, DIAGNOSIS)
 def _observe_only_rank(lifecycle: StepView) -> StepObserver | None:
     environment = lifecycle.generation.environment
-    alone = environment.context is not None and environment.world_size == 1
+    alone = environment.monitor is not None and environment.world_size == 1
     detection = environment.config.detection
     return (
         _GpuWorkObserver(lifecycle) if alone and detection.enabled and detection.diagnosis else None

@@ -39,7 +39,7 @@ from ftrain.runtime.extensions.diagnosis.replicas import (
 from ftrain.runtime.extensions.diagnosis.sampling import StepSampler
 from ftrain.runtime.extensions.diagnosis.stall_evidence import StallEvidence
 from ftrain.runtime.extensions.diagnosis.step_timer import LOOP_PHASES, StepTimer
-from ftrain.runtime.step.budget.hook_cost import CostAccount
+from ftrain.runtime.step.budget.hook_cost import CostAccount, recording_ns
 from ftrain.snapshot.protocol.schedule import crossed
 
 _STEPS_AFTER_GPU_HANG = 1000  # are all timed, so that a GPU that sticks again is named
@@ -145,7 +145,7 @@ class RankTelemetry:
         warn: Callable[[str], None],
     ) -> RankTelemetry | None:
         """Start recording; None if nobody would read it, or no other rank could be compared."""
-        if not is_wanted(environment) or environment.context is None or missing(DIAGNOSIS):
+        if not is_wanted(environment) or environment.monitor is None or missing(DIAGNOSIS):
             return None
         return RankTelemetry(page, environment, models, warn)
 
@@ -290,6 +290,7 @@ class RankTelemetry:
         """Called by the heartbeat thread: note what the backends have completed."""
         self._recorder.poll()
         self._progress.publish()
+        self._words[Word.RECORDING_NS] = recording_ns()
         if self._evidence is not None:
             self._evidence.poll()
 

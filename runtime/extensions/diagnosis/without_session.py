@@ -47,7 +47,7 @@ _current: ScriptDiagnosis | None = None
 def diagnose_script(environment: RankEnvironment, counter: StepCounter | None) -> None:
     """Call before the script runs.  Without a ``counter``, only hangs are diagnosed."""
     global _current
-    context = environment.context
+    context = environment.monitor
     if context is None or not is_wanted(environment) or not dist.is_available():
         return
     check([SCRIPT_DIAGNOSIS], notice)

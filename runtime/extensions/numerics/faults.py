@@ -143,5 +143,5 @@ class NumericalFaultObserver(StepObserver):
 
 @observer(Order.FAULTS + 1)
 def _observe(lifecycle: StepView) -> StepObserver | None:
-    context = lifecycle.generation.environment.context
+    context = lifecycle.generation.environment.monitor
     return None if context is None else NumericalFaultObserver(lifecycle, context)

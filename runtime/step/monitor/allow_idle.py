@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from ftrain.comms.environment import launch_context
+from ftrain.comms.environment import launch_context, watch_context
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.runtime.base import rank_process
 
@@ -18,7 +18,7 @@ def allow_idle() -> Iterator[None]:
     Session, and has no effect without ``ftrain launch``.  A long wait is still notified once, but
     ``detection.stall_timeout_s`` does not end it.
     """
-    context = launch_context() if rank_process.launcher() is not None else None
+    context = launch_context() if rank_process.launcher() is not None else watch_context()
     with contextlib.closing(TelemetryPage(context.telemetry_fd if context else -1)) as page:
         page[Word.IDLE_ALLOWED] += 1
         try:

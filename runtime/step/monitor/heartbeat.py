@@ -74,7 +74,7 @@ def place_of(frame: FrameType | None) -> Where:
 
 def telemetry_page(environment: RankEnvironment, total_steps: float) -> TelemetryPage:
     """Open the page through which the agent watches this rank; a dummy without a launcher."""
-    context = environment.context
+    context = environment.monitor
     page = TelemetryPage(context.telemetry_fd if context is not None else -1)
     if context is not None and context.telemetry_fd >= 0:
         faulthandler.register(STACK_FILE_SIGNAL, file=context.telemetry_fd, all_threads=False)

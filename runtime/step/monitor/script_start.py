@@ -52,9 +52,10 @@ class WeightHistory:
     """A file with one hash of sampled weights per step.
 
     Any error only leaves a step unknown: a full disk or an unusual tensor must not end training.
+    Without a ``path``, nothing is recorded.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path | None) -> None:
         self._path = path
         self._fd = -1
         self._copying: deque[tuple[int, Sample]] = deque()  # with their steps
@@ -65,6 +66,8 @@ class WeightHistory:
 
     def steps_with(self, optimizer: Optimizer) -> list[int]:
         """The steps that had the present weights; none if the sampled ones have never changed."""
+        if self._path is None:
+            return []
         with contextlib.suppress(Exception):
             wanted = np.frombuffer(xxhash.xxh3_64_digest(_sample(optimizer).of()), np.uint64)
             hashes = np.fromfile(self._path, np.uint64)
@@ -74,6 +77,8 @@ class WeightHistory:
 
     def add(self, step: int, optimizer: Optimizer) -> None:
         """Record the present weights as those of ``step``, without waiting for a GPU."""
+        if self._path is None:
+            return
         with contextlib.suppress(Exception):
             self._copying.append((step, _sample(optimizer)))
         self.flush()
@@ -86,6 +91,8 @@ class WeightHistory:
 
     def add_unknown(self, optimizer: Optimizer) -> bool:
         """Record weights of an unknown step; returns whether no earlier start had them."""
+        if self._path is None:
+            return False
         path = self._path.with_name(f"{self._path.name}-unknown")
         with contextlib.suppress(Exception), path.open("a+") as file:
             file.seek(0)
@@ -101,7 +108,7 @@ class WeightHistory:
             self._fd = -1
 
     def _write(self, step: int, sample: Sample) -> None:
-        if self._fd < 0:
+        if self._fd < 0 and self._path is not None:
             self._path.parent.mkdir(exist_ok=True)
             self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
         os.pwrite(self._fd, xxhash.xxh3_64_digest(sample.of()), step * _HASH_BYTES)

@@ -35,6 +35,7 @@ from ftrain.runtime.step.monitor.script_start import WeightHistory, WereLoaded, 
 
 _SET_UP_STEPS = 100  # a load within them, as after a warm-up, sets the count
 _UNKNOWN_STARTS = (ScriptStart.UNKNOWN, ScriptStart.NEW_CHECKPOINT)
+_COUNTER_NS = int(Word.STEP_COUNTER_NS)
 _counter: StepCounter | None = None
 _first_update = contextlib.ExitStack()
 
@@ -56,7 +57,9 @@ def start_counting(
     version = context.formation.restore.version
     if version is not None and not context.formation.restarts:
         _call_at_first_update(partial(on_first_update, version.step))
-    if not has_known_session(context):
+    if context.config.launch.watch:
+        _counter = _WatchingCounter(TelemetryPage(context.telemetry_fd), HoldReader(context, rank))
+    elif not has_known_session(context):
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
         _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
         _counter.on_training, _counter.were_loaded = on_training, were_loaded
@@ -111,7 +114,9 @@ def stop_requested() -> bool:
 class StepCounter:
     """Writes the count to ``page``.  Several optimizers that take turns make one step together."""
 
-    def __init__(self, page: TelemetryPage, history: Path, holds: HoldReader | None = None) -> None:
+    def __init__(
+        self, page: TelemetryPage, history: Path | None, holds: HoldReader | None = None
+    ) -> None:
         self.page = page
         self.step = 0
         self.start = ScriptStart.UNKNOWN
@@ -273,6 +278,26 @@ class StepCounter:
             self._warned = True
             name = FaultKind(kind).name.lower()
             sys.stderr.write(f"ftrain: fault {name} is injected only in the steps of a Session\n")
+
+
+class _WatchingCounter(StepCounter):
+    """Measures its own cost.  It hashes no weights, so that no step waits for a file system."""
+
+    def __init__(self, page: TelemetryPage, holds: HoldReader) -> None:
+        super().__init__(page, None, holds)
+        self._words = page.words
+
+    def _before(self, optimizer: Optimizer, *_: Any) -> None:
+        if not torch.compiler.is_compiling():
+            began_ns = time.thread_time_ns()
+            super()._before(optimizer)
+            self._words[_COUNTER_NS] += time.thread_time_ns() - began_ns
+
+    def _after(self, optimizer: Optimizer, *_: Any) -> None:
+        if not torch.compiler.is_compiling():
+            began_ns = time.thread_time_ns()
+            super()._after(optimizer)
+            self._words[_COUNTER_NS] += time.thread_time_ns() - began_ns
 
 
 def _turn(optimizer: Optimizer) -> tuple[int, int]:

@@ -28,7 +28,7 @@ class _FaultObserver(StepObserver):
             fix_fault_offset(self._page)
 
     def loop_started(self) -> None:
-        context = self._generation.environment.context
+        context = self._generation.environment.monitor
         if context is not None and context.step_holds:
             self._holds = HoldReader(context, self._run.training.rank)
             with self._lifecycle.in_phase(Phase.UNTRACKED):

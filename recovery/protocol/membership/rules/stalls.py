@@ -45,6 +45,7 @@ class StallPolicy:
 
     stall_s: float = 600.0
     timeout_s: float = 0.0
+    watching: bool = False  # the timeout is only reported
 
 
 class _Stretch:
@@ -109,6 +110,11 @@ class Stalls:
     def stalled(self) -> bool:
         """Whether a stall has been reported, and goes on."""
         return self._no_progress.reported or self._no_step.reported
+
+    @property
+    def seconds(self) -> float:
+        """For how long the ranks have shown no progress."""
+        return self._no_progress.seconds
 
     def tick(self, phase: Phase) -> tuple[Decision, ...]:
         """One unit of logical time has passed.  At the deadline, the job stops."""
@@ -183,7 +189,10 @@ class Stalls:
         stalled = f"the ranks have stalled {self._where(stalls)}"
         what = f"{stalled}: no progress for {stretch.seconds:.0f} s (detection.user_stall_s)"
         if math.isfinite(left_s := self._left_s(stalls)):
-            then = f"The job stops in {max(0.0, left_s):.0f} s ({TIMEOUT_KEY})"
+            stops = "ftrain would stop the job" if self._policy.watching else "The job stops"
+            then = f"{stops} in {max(0.0, left_s):.0f} s ({TIMEOUT_KEY})"
+        elif self._policy.watching:
+            then = "The job continues, and ftrain would only have reported this"
         elif _is_allowed(stalls):
             then = "The job continues, since the script is inside ftrain.allow_idle()"
         else:
