@@ -32,6 +32,7 @@ nav:
       - Your own loop: guide/your_loop.md
       - A GPU job with FSDP2: guide/gpu_job.md
       - Clusters: guide/clusters.md
+      - Adopting ftrain on a cluster: guide/adopting.md
       - Checkpoints: guide/checkpoints.md
       - Rented and spot machines: guide/spot_machines.md
       - When something fails: guide/failures.md
@@ -67,6 +68,7 @@ nav:
           - Adapters: reference/adapters.md
       - Jobs:
           - Launching: reference/launching.md
+          - Only watching: reference/watching.md
           - Experiments: reference/experiments.md
           - Names that decide: reference/names.md
           - GPUs: reference/gpus.md

@@ -290,7 +290,7 @@ class RankRunner:
     def _open_outputs(self, rank: LocalRank, fds: list[int], *, shown: bool) -> None:
         """Add a rank's stdout, stderr and telemetry page."""
         launch, placement = self._job.config.launch, rank.placement
-        prefix = f"[node{self._node} rank{rank.rank}] "
+        prefix = self._prefix(rank)
         redirects = parse_std(launch.redirects if shown else "3", placement.local_rank)
         tee = parse_std(launch.tee if shown else "0", placement.local_rank)
         self._pump.make_directory(placement.directory)
@@ -307,6 +307,9 @@ class RankRunner:
             )
             fds.append(out)
         fds.append(os.dup(rank.page_fd))
+
+    def _prefix(self, rank: LocalRank) -> str:
+        return f"[node{self._node} rank{rank.rank}] "
 
     def _output_trouble(self, text: str) -> None:
         self._loop.call_soon_threadsafe(self._notify, "warning", text)

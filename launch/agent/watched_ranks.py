@@ -10,6 +10,7 @@ import signal
 import time
 from dataclasses import asdict
 
+from ftrain.comms.environment import relayed_outputs
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import Formation
 from ftrain.comms.timers import sleep_aligned
@@ -56,6 +57,11 @@ class WatchedRanks(RankRunner):
         super()._begin(formation, before)
         for rank in self.group.ranks if self.group is not None else ():
             rank.prints_errors = True
+
+    def _prefix(self, rank: LocalRank) -> str:
+        """Without ``--tee``, a job's log file has the lines that it has under torchrun."""
+        is_plain = self._job.config.launch.tee == "0" and not relayed_outputs()
+        return "" if is_plain else super()._prefix(rank)
 
     def _kill_rank(self, rank: LocalRank) -> None:
         if self.group is not None:

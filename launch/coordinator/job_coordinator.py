@@ -359,9 +359,11 @@ class Coordinator:
 
 
 def _without_checkpoints(job: JobSpec) -> JobSpec:
-    """The checkpoints of a watched job are its Session's own, and the coordinator leaves them."""
-    checkpoint = replace(job.config.checkpoint, enabled=False)
-    return replace(job, config=replace(job.config, checkpoint=checkpoint))
+    """The checkpoints of a watched job are its Session's own: nothing here saves or checks."""
+    config = job.config
+    checkpoint = replace(config.checkpoint, enabled=False)
+    recovery = replace(config.recovery, check="off")
+    return replace(job, config=replace(config, checkpoint=checkpoint, recovery=recovery))
 
 
 def _reply(channel: Channel, message: object) -> None:

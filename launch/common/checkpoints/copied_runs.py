@@ -28,7 +28,7 @@ from ftrain.launch.common.checkpoints.checkpoint_location import (
 )
 from ftrain.launch.common.run_files.run_directory import read_run_record
 
-_GUIDE = "docs/guide/checkpoints.md#branch-a-run"
+_GUIDE = "docs/reference/checkpoints.md#branch-a-run"
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,6 +100,8 @@ class Progress(JobFeature):
         while True:
             await sleep_aligned(config.progress_every_s)
             reports = job.machine.member_reports()
+            if job.spec.config.launch.watch:  # the ranks of a silent node train on
+                reports = tuple(one for one in reports if not job.machine.absence(one.node))
             if job.machine.phase is not Phase.RUNNING or not reports:
                 continue
             notice = self.notice(reports, time.monotonic())

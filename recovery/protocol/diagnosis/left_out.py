@@ -66,7 +66,8 @@ class LeftOutRestarts:
             waited_s=round(self._waited_s(reports, setting), 3),
             setting=setting,
         )
-        self._open = action, self._now_s, self._newest
+        if found.syndrome is not Syndrome.CORRUPTION:  # training on does not disprove that
+            self._open = action, self._now_s, self._newest
         yield found
         yield action
 

@@ -10,6 +10,8 @@ a generation which it does not know *adopts* that generation from the nodes' rep
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -23,6 +25,7 @@ from ftrain.comms.protocol.messages import (
     RestorePlan,
 )
 from ftrain.comms.protocol.ready import Ready
+from ftrain.comms.protocol.waits import Wait
 from ftrain.recovery.protocol.membership.decisions import Stay
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED, MembershipHard, begin_incident
@@ -44,6 +47,7 @@ class WatchedMembership(Membership):
     def __init__(self, *, join_ticks: int, exit_ticks: int, **settings: Any) -> None:
         super().__init__(**settings)
         self._max_restarts: int = settings["max_restarts"]
+        self._is_elastic = settings.get("sizing") is not None
         self._join_ticks = join_ticks
         self._exit_ticks = exit_ticks
         self._ticks = 0
@@ -54,10 +58,20 @@ class WatchedMembership(Membership):
     def ready(self) -> Ready[MembershipHard]:
         """What has to be done now.  Ranks are not told to stop just because they are unknown."""
         ready = super().ready()
-        if self._phase is not Phase.GATHERING or not self._unknown():
+        if not self._unknown():
             return ready
         messages = (one for one in ready.messages if not _is_stop(one[1]))
         return replace(ready, messages=tuple(messages))
+
+    def waits(self, tick_s: float) -> Iterator[Wait]:
+        """Why the job neither trains nor ends.  Only the wait for nodes has a deadline."""
+        for wait in super().waits(tick_s):
+            left_s = math.inf
+            key = ""
+            if self._phase is Phase.GATHERING and not self._unknown():
+                left_s = (self._join_ticks - (self._ticks - self._waiting_since)) * tick_s
+                key = "launch.join_timeout_s"
+            yield replace(wait, left_s=left_s, key=key, limit="")
 
     def request_swap(
         self, node: int, epoch: int, cause: str, *, urgent: bool = False, hung: bool = False
@@ -77,6 +91,15 @@ class WatchedMembership(Membership):
             self._follow_stall(would_stop=would_stop)
             self._follow_silent_nodes()
 
+    def _advance(self) -> None:
+        if self._phase in (*_WITH_RANKS, Phase.STOPPING) and self._unknown():
+            reason = "the stored state is older than the ranks"
+            if self._phase is not Phase.STOPPING:
+                self._enter(Event.BROKEN, reason)
+            self._journal.update(judged_epoch=self.hard.epoch, incident=None)
+            self._enter(Event.ALL_STOPPED, reason)
+        super()._advance()
+
     def _enter(self, event: Event, reason: str) -> None:
         super()._enter(event, reason)
         self._waiting_since = self._ticks
@@ -85,11 +108,7 @@ class WatchedMembership(Membership):
 
     def _recovering(self) -> None:
         hard = self.hard
-        if self._unknown():
-            self._enter(Event.BROKEN, "the stored state is out of date; the coordinator is new")
-            self._journal.update(judged_epoch=hard.epoch, incident=None)
-            self._enter(Event.ALL_STOPPED, "looking for the ranks")
-        elif hard.judged_epoch == hard.epoch:
+        if hard.judged_epoch == hard.epoch:
             self._enter(Event.BROKEN, "the ranks are being stopped; the coordinator is new")
         elif unheard := set(self._nodes.roster.unheard()) & set(self.members):
             reason = "the coordinator is new and waits for the nodes' reports"
@@ -163,12 +182,8 @@ class WatchedMembership(Membership):
     # ------------------------------------------------------------------ while there are none
 
     def _gathering(self) -> None:
-        roster = self._nodes.roster
         if unknown := self._unknown():
-            if roster.unheard():
-                self._apply(Stay("the coordinator is new and waits for the nodes' reports"))
-            else:
-                self._adopt(max(report.epoch for report in unknown))
+            self._adopt(max(report.epoch for report in unknown))
         elif self.hard.stop_cause:
             self._end(EXIT_FAILED, f"stopped before the ranks' start by {self.hard.stop_cause}")
         elif self._ticks - self._waiting_since > self._join_ticks:
@@ -188,14 +203,25 @@ class WatchedMembership(Membership):
         known = hard.epoch if hard.formation is not None else hard.judged_epoch
         return [
             report
-            for report in self._nodes.roster.present()
+            for report in self.reports
             if report.epoch > known and (report.state not in AT_REST or report.failures)
         ]
 
     def _adopt(self, epoch: int) -> None:
-        """Follow generation ``epoch``.  It has no store, so no further rank can start in it."""
+        """Follow generation ``epoch``.  Its store is not known, so a rank that starts now fails."""
         roster = self._nodes.roster
+        awaited = bool(roster.unheard(for_ever=not self._is_elastic))
+        if self._max_restarts and not self._is_elastic:
+            # A dead agent's successor may have ranks in this generation.
+            awaited = len(roster.reports()) < self._nodes.size
+        if awaited:
+            self._apply(Stay("the coordinator is new and waits for the nodes' reports"))
+            return
         reports = [report for report in roster.reports() if report.epoch == epoch]
+        if not self._is_elastic:
+            # An agent that has died before it could report still has its place.
+            dead = (replace(reports[0], node=n, incarnation=0) for n in range(self._nodes.size))
+            reports = [roster.report(report.node) or report for report in dead]
         places = places_of(reports)
         restarts = self.hard.restarts
         formation = Formation(epoch, places, "", 0, RestorePlan(RestoreLevel.FRESH), restarts)

@@ -12,7 +12,7 @@ from launching import run_launch
 from locations import ROOT
 from test_copied_runs import contents, sh
 
-GUIDE = ROOT / "docs/guide/checkpoints.md"
+GUIDE = ROOT / "docs/reference/checkpoints.md"
 
 
 shown = test_copied_runs.shown
