@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import importlib
+import io
 import json
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import redirect_stderr
 from pathlib import Path
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
+from ftrain.launch.reporting.anonymous import anonymous_text
 from ftrain.launch.reporting.exploration import RESULT_FILE, read_exploration
 from ftrain.launch.reporting.report import show_report
 from ftrain.launch.supervisor.options import Parser
@@ -43,9 +46,17 @@ def report_command(tokens: Sequence[str]) -> int:
     parser = Parser(prog="ftrain report", description="Summarize a run's failures and recoveries.")
     parser.add_argument("run_dir", nargs="?", metavar="RUN_DIR", help=RUN_DIR_HELP)
     parser.add_argument("--json", action="store_true", help="print the report as JSON")
+    parser.add_argument(
+        "--anonymous",
+        action="store_true",
+        help="print only counts, times, versions and kinds of verdict, for a bug report",
+    )
     for flag, (_, metavar, text) in _FORMATS.items():
         parser.add_argument(f"--{flag}", metavar=metavar, help=text)
     found = parser.parse_args(tokens)
+    if found.anonymous:
+        formats = [flag for flag in _FORMATS if getattr(found, flag) is not None]
+        return _report_anonymously(found.run_dir, ["json"] if found.json else formats)
     found.run_dir = given_or_newest(found.run_dir)
     run_dir = Path(found.run_dir)
     targets = {
@@ -71,14 +82,32 @@ def report_command(tokens: Sequence[str]) -> int:
     return 0
 
 
+def _report_anonymously(given: str | None, formats: Sequence[str]) -> int:
+    if formats:
+        raise UsageError(
+            f"--anonymous can't be combined with --{formats[0]}, whose output has the run's names"
+            " and messages: leave one of them out"
+        )
+    with redirect_stderr(io.StringIO()):  # the default's name has that of the script
+        run_dir = Path(given_or_newest(given))
+    if (run_dir / RESULT_FILE).is_file():
+        raise _needs_a_run("anonymous", run_dir)
+    print(anonymous_text(run_dir))
+    return 0
+
+
+def _needs_a_run(flag: str, directory: Path) -> UsageError:
+    return UsageError(
+        f"--{flag} needs a run, and {directory} is a search: name one of its trials, such"
+        f" as {directory / 'trials/1/run'}"
+    )
+
+
 def _report_exploration(directory: Path, targets: dict[str, Path], *, as_json: bool) -> int:
     from ftrain.launch.reporting.export import exploration_page
 
     if other := targets.keys() - {"html"}:
-        raise UsageError(
-            f"--{min(other)} needs a run, and {directory} is a search: name one of its trials, such"
-            f" as {directory / 'trials/1/run'}"
-        )
+        raise _needs_a_run(min(other), directory)
     result = read_exploration(directory)
     if targets:
         exploration_page.write(result, targets["html"])

@@ -34,6 +34,8 @@ Recording and summarizing:
 - ``history.py``: ``RunHistory``, the contents of the logs in the form that all formats share.
 - ``steps.py``: merges the ranks' step logs into one series.
 - ``timeline.py``: what the job and each rank did over time.
+- ``watched/``: what the launches of ``preset=watch`` say about turning ftrain on.
+- ``anonymous.py``: ``--anonymous``, a report without any text of the user's.
 - ``exploration.py``: the result of ``ftrain explore``, as a file and as text.
 - ``export/``: HTML, Parquet, TensorBoard and trace files.
 """

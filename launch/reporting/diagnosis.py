@@ -204,7 +204,7 @@ class DiagnosisSummary:
             nodes = [f"{node}{' (released)' if over else ''}" for node, over in released.items()]
             rows["quarantined"] = _listed(nodes)
         if self.spikes:
-            rows["spikes"] = _named("step", [numbers.own(one.data.step) for one in self.spikes])
+            rows["spikes"] = named("step", [numbers.own(one.data.step) for one in self.spikes])
         if self.decisions:
             actions = Counter(event.data.action for event in self.decisions)
             rows["numerics"] = ", ".join(f"{count} × {name}" for name, count in actions.items())
@@ -287,14 +287,14 @@ def culprit_text(verdict: VerdictEvent) -> str:
     ends = {"sender": (0, "sending"), "receiver": (1, "receiving")}
     if verdict.links and verdict.location in ends:
         end, doing = ends[verdict.location]
-        return f"{_named('node', sorted({link[end] for link in verdict.links}))} {doing}"
+        return f"{named('node', sorted({link[end] for link in verdict.links}))} {doing}"
     if verdict.location == "node" and verdict.nodes:
-        return f"links of {_named('node', verdict.nodes)}"
+        return f"links of {named('node', verdict.nodes)}"
     if verdict.links:
-        return _named("link", [f"{sender}→{receiver}" for sender, receiver in verdict.links])
+        return named("link", [f"{sender}→{receiver}" for sender, receiver in verdict.links])
     if verdict.ranks:
-        return _named("rank", verdict.ranks)
-    return _named("node", verdict.nodes) if verdict.nodes else "not located"
+        return named("rank", verdict.ranks)
+    return named("node", verdict.nodes) if verdict.nodes else "not located"
 
 
 def verdict_text(finding: Finding) -> str:
@@ -309,7 +309,7 @@ def probe_text(probe: ProbeEvent) -> str:
     """The cut links and the slowest one, against the median."""
     cut = [f"{sender}→{receiver}" for sender, receiver, delay_s in probe.delays if delay_s < 0]
     timed = sorted((delay_s, a, b) for a, b, delay_s in probe.delays if delay_s >= 0)
-    parts = [f"{_named('link', cut)} cut"] if cut else []
+    parts = [f"{named('link', cut)} cut"] if cut else []
     if timed:
         (slowest_s, sender, receiver), median_s = timed[-1], timed[(len(timed) - 1) // 2][0]
         parts.append(
@@ -366,7 +366,8 @@ def _ranges(skips: Iterable[Skip]) -> str:
     return _listed([f"step {a}" if a == b else f"steps {a} to {b}" for a, b in spans])
 
 
-def _named(noun: str, names: Sequence[object]) -> str:
+def named(noun: str, names: Sequence[object]) -> str:
+    """``rank 5``, or ``ranks 1, 2, 3, 4 and 9 more``."""
     return f"{noun}{'s' if len(names) > 1 else ''} {_listed(names)}"
 
 

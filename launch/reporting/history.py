@@ -39,6 +39,7 @@ from ftrain.launch.reporting.protection import read_samples
 from ftrain.launch.reporting.steps import Floats, Ints, JobSteps, find_superseded
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import trainers_of
+from ftrain.launch.reporting.watched.findings import watch_findings
 from ftrain.recovery.protocol.membership.roster import is_consequence
 
 
@@ -156,6 +157,7 @@ class JobHistory:
             for event in self.events
             if isinstance(event, FormationEvent)
         }
+        self.watched = watch_findings(path, self.summary, self.events, live=alive)
         self.injected = InjectedFaults(path)
         self._phases = [event for event in self.events if isinstance(event, PhaseEvent)]
         launches = list(self.summary.launches.values())
@@ -198,10 +200,13 @@ class JobHistory:
                     saved["disk"].append((event.wall_s, version.step if version else 0))
                 case CopiedEvent():
                     saved["object store"].append((event.wall_s, event.step))
+        watched = np.zeros(len(self.steps.end_s), bool)  # the log lacks those steps' checkpoints
+        for launch in self.summary.launches.values():
+            watched[self.steps.end_s >= launch.account.began_s] = launch.account.watched
         for level, copies in saved.items():
             times, steps = np.array(sorted(copies)).reshape(-1, 2).T
             newest_copy = np.searchsorted(times, self.steps.end_s, side="right") - 1
-            if (known := newest_copy >= 0).any():
+            if (known := (newest_copy >= 0) & ~watched).any():
                 behind = self.steps.step[known] + 1 - steps[newest_copy[known]].astype(np.int64)
                 lag[level] = self.steps.end_s[known], np.maximum(0, behind)
         return lag
@@ -223,13 +228,21 @@ class JobHistory:
         if protection_s := split.lost_s["protection"]:  # step times include it
             unsaved_s *= split.goodput_s / (split.goodput_s + protection_s)
         unsaved_s = min(split.goodput_s, unsaved_s)
+        time_s = {"training": split.goodput_s - unsaved_s, **split.lost_s, "unsaved": unsaved_s}
+        if self.watched and account.watched:
+            running_s = account.running_s or ended_s
+            hangs_s = (min(b, ended_s) - max(a, running_s) for a, b in self.watched.hangs)
+            # A hang that a failure has ended is also the time until that was detected.
+            left_s = time_s["training"] + time_s.pop("detection")
+            time_s["hangs"] = min(left_s, sum((one for one in hangs_s if one > 0), 0.0))
+            time_s["training"] = left_s - time_s["hangs"]
         return Launch(
             began_s,
             account.running_s or None,
             ended_s,
             launch.exit_code,
             max(0, launch.coordinators - 1),
-            {"training": split.goodput_s - unsaved_s, **split.lost_s, "unsaved": unsaved_s},
+            time_s,
             launch.command or None,
             launch.end_reason,
         )
@@ -366,6 +379,7 @@ class RunHistory:
                     "quarantines": msgspec.to_builtins(job.quarantines),
                     "trainers": msgspec.to_builtins(job.trainers),
                     "links": msgspec.to_builtins(link_delays(job.probes[-1]) if job.probes else []),
+                    **({"watched": msgspec.to_builtins(job.watched)} if job.watched else {}),
                 }
                 for job in self.jobs
             ],

@@ -37,6 +37,8 @@ from ftrain.launch.reporting.rounds import diloco_text, read_diloco
 from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import step_numbers, trainers_of
+from ftrain.launch.reporting.watched.findings import watch_findings
+from ftrain.launch.reporting.watched.text import QUESTION, findings_lines
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED, EXIT_STOPPED
 from ftrain.recovery.protocol.membership.roster import name_nodes
 
@@ -68,6 +70,9 @@ def show_report(run_dir: str) -> int:
     )
     if dropped:
         print(f"({count_text(dropped, 'older event')} dropped to stay within events.bytes_max)")
+    if found := watch_findings(path, summary, events, live=hosts.alive):
+        print(f"\n{QUESTION}")
+        print(indent("\n".join(findings_lines(found, len(launches))), "  "))
     trainers = trainers_of(path)
     for number, launch in enumerate(launches, start=1):
         print()
@@ -180,6 +185,7 @@ def _show_launch(
         end = f"exit code {launch.exit_code}"
     restarts = max(0, launch.coordinators - 1)
     extra = f", {count_text(restarts, 'coordinator restart')}" if restarts else ""
+    extra += ", only watched" * launch.account.watched
     print(f"launch {number}, {_date(launch.account.began_s)}: {end}{extra}")
     if launch.command:
         print(f"  command: {one_line(launch.command)}")

@@ -69,6 +69,7 @@ from ftrain.runtime.extensions.experiment.new_runs import is_stopped_by_hand
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
 _VERDICTS_SHOWN = 3
 _INCIDENTS_SHOWN = 3
+_ONLY_WATCHED = "only watched (preset=watch): ftrain report says what ftrain would have done"
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +231,7 @@ class RunStatus:
     spares: tuple[int, ...] | None = None  # the idle ones, of a running job that was given some
     restart_obstacles: tuple[str, ...] = ()  # why a restore would be refused
     incidents: IncidentsStatus = field(default_factory=IncidentsStatus)
+    watched: bool = False  # the newest launch only watches the job
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -257,6 +259,8 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
     if hosts.end is not None:
         code, reason = hosts.end.exit_code, hosts.end.reason
     over = not (hosts.alive or waits)
+    watched = launch is not None and launch.account.watched
+    protects = running and not watched
     return RunStatus(
         run_id=record.run_id,
         script=record.script,
@@ -264,9 +268,9 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         running=running,
         nodes=nodes,
         past=_past(path, code, launch) if over else None,
-        saved=SavedStatus.of(summary, time.time()) if running else SavedStatus(),
+        saved=SavedStatus.of(summary, time.time()) if protects else SavedStatus(),
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
-        protection=protection_status(nodes, summary) if running else ProtectionStatus(),
+        protection=protection_status(nodes, summary) if protects else ProtectionStatus(),
         waits=waits,
         lapses=open_lapses(nodes, summary),
         diloco=read_diloco([path]),
@@ -277,6 +281,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         spares=spares,
         restart_obstacles=launch.restart_obstacles if launch else (),
         incidents=IncidentsStatus.of(summary, launch),
+        watched=watched,
     )
 
 
@@ -428,9 +433,16 @@ def _past(path: Path, exit_code: int | None, launch: LaunchSummary | None) -> Pa
     counted, resumes = (
         (launch.account.counted_step, launch.resumes_script) if launch else (0, False)
     )
-    if (counted > 0 or resumes) and not (step or damage) and durable_step < 0:
+    watched = launch is not None and launch.account.watched
+    saves_itself = watched or ((counted > 0 or resumes) and not step)
+    if saves_itself and not damage and durable_step < 0:
         return PastStatus(
-            exit_code, max(0, counted), -1, "", own_checkpoints=True, resumes_script=resumes
+            exit_code,
+            counted if counted > 0 else step,
+            -1,
+            "",
+            own_checkpoints=True,
+            resumes_script=resumes,
         )
     marked = marked_checkpoints(path, newer=True)
     stopped = durable_step >= 0 and is_stopped_by_hand(versions_folder(path))
@@ -514,6 +526,8 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
     live = RunState.WAITING if status.state is RunState.WAITING else RunState.RUNNING
     state = "state unknown" if unknown else live if past is None else RunState.NOT_RUNNING
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
+    if status.watched:
+        head += f"{_ONLY_WATCHED}\n"
     lapses = map(step_numbers(status.trainers).convert, map(lapse_text, status.lapses))
     lines = (*status.diagnosis.lines(), *lapses, *trainer_lines(status.trainers))
     lines += tuple(map(one_line, status.restart_obstacles))

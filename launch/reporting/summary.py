@@ -107,6 +107,7 @@ class Account:
     checks: Counter[str] = field(default_factory=Counter)  # incidents and resumes, by outcome
     diagnosis: DiagnosisSummary = field(default_factory=DiagnosisSummary)
     steps_known: bool = True  # False: a script has resumed by itself at an unknown step
+    watched: bool = False  # ftrain only watches, so hangs are no incidents and goodput is unknown
 
     @classmethod
     def read(cls, path: str | os.PathLike[str], launch: str, now_s: float) -> Account:
@@ -179,6 +180,14 @@ class Account:
         starts = max(restarts + 1, self.failed_starts)
         failed = f" ({self.failed_starts} of {starts} starts failed)" if self.failed_starts else ""
         restarts += self.inherits_incident
+        if self.watched:
+            return {
+                **self._steps_rows(),
+                "incidents": self.incidents,
+                "restarts": f"{restarts}{failed}",
+                "time": f"{elapsed_s:.1f} s",
+                **self.diagnosis.rows(numbers),
+            }
         if self.counted_step == 0 or not self.steps_known:
             return {
                 **self._steps_rows(),
@@ -218,11 +227,12 @@ class Account:
         took = f"{elapsed_s:.1f} s" if elapsed_s < 60 else age_text(elapsed_s)
         parts = [self._steps_text(took), self._incidents_text(restarts)]
         parts += [f"{name}: {text}" for name, text in self._checks_row().items()]
-        if elapsed_s >= _GOODPUT_SHOWN_S and self.counted_step != 0 and self.steps_known:
+        has_goodput = self.counted_step != 0 and self.steps_known and not self.watched
+        if elapsed_s >= _GOODPUT_SHOWN_S and has_goodput:
             parts.append(f"goodput {100 * split.goodput_s / elapsed_s:.1f} %")
         parts += [f"{name}: {text}" for name, text in self._traffic_row().items()]
         findings = [f"  {name}: {text}" for name, text in self.diagnosis.rows(numbers).items()]
-        if self.incidents or findings:
+        if self.incidents or findings or self.watched:
             findings.append(f"  details: ftrain report {shlex.quote(run_dir)}")
         return "\n".join([f"summary: {'; '.join(parts)}", *findings])
 
@@ -346,6 +356,7 @@ class LaunchSummary:
             case LaunchEvent():
                 self.coordinators += 1
                 self.command = event.command
+                self.account.watched = event.watch
             case RunningEvent() if not self.account.running_s:
                 self.account.ran(event.wall_s, event.first_step)
             case PhaseEvent():

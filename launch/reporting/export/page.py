@@ -43,6 +43,7 @@ from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import RunHistory, goodput, time_spent
 from ftrain.launch.reporting.pauses import PART_NAMES
 from ftrain.launch.reporting.trainers import trainer_lines
+from ftrain.launch.reporting.watched.text import QUESTION, findings_lines
 from ftrain.recovery.protocol.audit import Outcome
 
 ROWS_MAX = 500  # of each list
@@ -103,6 +104,11 @@ def _content(run: RunHistory) -> dict[str, Any]:
         "run": run,
         "now_s": time.time(),
         "notes": list(_notes(run, len(names), longest)),
+        "question": QUESTION.capitalize(),
+        "findings": [findings_lines(job.watched, len(job.launches)) for job in jobs if job.watched],
+        "only_watched": all(
+            job.watched and len(job.watched.launches) == len(job.launches) for job in jobs
+        ),
         "steps": max(job.steps.completed for job in jobs),
         "step_s": np.median(step_s) if len(step_s) else None,
         "goodput": goodput(jobs),
