@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import platform
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from importlib import metadata
 from pathlib import Path
 
@@ -113,7 +113,7 @@ def _launch_lines(launch: LaunchSummary) -> Iterator[str]:
     yield from _counted("hardware findings", kinds, hardware.KINDS)
 
 
-def _counted(name: str, kinds: Iterable[str], allowed: Collection[str]) -> Iterator[str]:
+def _counted(name: str, kinds: Iterable[str], allowed: Iterable[str]) -> Iterator[str]:
     """A line with the count of each kind, unless there is none."""
     known = set(allowed)
     if counts := Counter(kind if kind in known else "other" for kind in kinds):

@@ -86,6 +86,16 @@ def test_recent_reports_show_a_running_job(run):
         assert not view.over
 
 
+def test_a_watched_job_is_not_said_to_have_copies(run):
+    run.log("published", 800, fence=1, version=msgspec.to_builtins(VersionId(1, 30)))
+    run.host(0), run.host(1)
+    claims = ("checkpoint: step 30", "losing a rank now costs")
+    assert all(claim in run.text for claim in claims)
+    run.log("launch", 700, launch="2", watch=True)
+    assert "r: running, 2 ranks of /train.py only watched" in run.text
+    assert not any(claim in run.text for claim in claims)
+
+
 def test_a_node_that_the_job_has_lost_is_not_shown_training(run, capsys):
     run.host(0), run.host(1)
     run.log("nodes", 1, data={"lost": [1]})
