@@ -26,7 +26,7 @@ from ftrain.recovery.protocol import hardware
 from ftrain.recovery.protocol.diagnosis.findings import Syndrome
 from ftrain.recovery.protocol.would_have import Action
 
-_CAUSES = (*Syndrome, "silent_node", "stall", "gpu_reset")
+_CAUSES = (*Syndrome, "silent_node", "stall", "failure")
 _VERDICT_ACTIONS = ("report", "restart", "swap", "reroute")
 
 

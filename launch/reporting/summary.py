@@ -258,7 +258,8 @@ class Account:
             parts.append(count_text(restarts, "restart"))
         if self.failed_starts:
             parts.append(count_text(self.failed_starts, "failed start"))
-        if self.incidents and self.running_s and self.counted_step != 0 and self.steps_known:
+        is_counted = self.counted_step != 0 and self.steps_known and not self.watched
+        if self.incidents and self.running_s and is_counted:
             parts.append(f"{count_text(self.steps_recomputed, 'step')} recomputed")
         return ", ".join(parts)
 

@@ -9,7 +9,10 @@ from enum import StrEnum
 from ftrain.launch.common.run_files.events import WouldHaveEvent
 from ftrain.launch.reporting.diagnosis import SLOW_SYNDROMES
 from ftrain.launch.reporting.watched.launch_log import LaunchLog
+from ftrain.recovery.protocol.diagnosis.findings import Syndrome
 from ftrain.recovery.protocol.would_have import WouldHave
+
+_NO_WAITS = (*SLOW_SYNDROMES, Syndrome.CORRUPTION, Syndrome.UNEQUAL_RANDOM, "failure")
 
 
 class Outcome(StrEnum):
@@ -18,7 +21,7 @@ class Outcome(StrEnum):
     WENT_ON = "went_on"  # a false alarm
     ENDED = "ended"  # its ranks or its launch ended first
     OPEN = "open"  # the launch still runs
-    SLOW = "slow"  # it never stood still
+    NO_WAIT = "no_wait"  # the cause is none that ends by itself, so going on proves nothing
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,8 +61,8 @@ def _action(log: LaunchLog, events: list[WouldHaveEvent]) -> OmittedAction:
     began_s = first.wall_s - first.data.waited_s
     epoch = report.epoch
     ended_s = None
-    if report.cause in SLOW_SYNDROMES:
-        outcome = Outcome.SLOW
+    if report.cause in _NO_WAITS:
+        outcome = Outcome.NO_WAIT
     elif report.went_on:
         outcome = Outcome.WENT_ON
         ended_s = began_s + report.waited_s
@@ -70,11 +73,12 @@ def _action(log: LaunchLog, events: list[WouldHaveEvent]) -> OmittedAction:
         failed_s = log.ranks_ended_s(epoch)
         outcome = Outcome.OPEN if log.is_live and failed_s is None else Outcome.ENDED
         ended_s = max(began_s, failed_s or log.ended_s)
+    ended_by_itself = outcome is Outcome.WENT_ON and report.went_on
     return OmittedAction(
         launch=log.number,
         began_s=began_s,
         ended_s=ended_s,
         outcome=outcome,
         report=report,
-        sufficient_s=report.sufficient_s if report.went_on and report.setting else None,
+        sufficient_s=report.sufficient_s if ended_by_itself and report.setting else None,
     )

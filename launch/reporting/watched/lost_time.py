@@ -75,7 +75,7 @@ def _hangs(
     spans: list[Span] = []
     unknown: list[Span] = []
     for one in actions:
-        if one.outcome is Outcome.SLOW or not one.report.waited_s:
+        if one.outcome is Outcome.NO_WAIT or not one.report.waited_s:
             continue
         known = (one.began_s, one.ended_s or one.began_s + one.report.waited_s)
         # The ranks of a node may train on while its agent is silent.

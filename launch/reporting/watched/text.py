@@ -97,7 +97,7 @@ def _action_text(action: OmittedAction) -> str:
             f" ({named('rank', report.ranks) if report.ranks else named('node', report.nodes)})"
         )
     text = f"launch {action.launch}, step {report.step}: {cause}: {report.text}"
-    if action.outcome is Outcome.SLOW:
+    if action.outcome is Outcome.NO_WAIT:
         return text
     took = "" if action.ended_s is None else _time_text(action.ended_s - action.began_s)
     if action.outcome is Outcome.OPEN:

@@ -147,6 +147,18 @@ def test_slow_ranks_and_silent_agents_are_no_hangs(run):
     assert "time lost to hangs: 0.0 s; not known in full for 1 wait" in report
 
 
+def test_corruption_is_no_false_alarm_although_the_job_goes_on(run):
+    corruption = hang(cause="silent_corruption", waited_s=0, setting="")
+    run.would_have(30, corruption)
+    run.would_have(31, corruption.ended(1))
+    run.would_have(99, hang(cause="failure", ranks=(), waited_s=0, setting=""))
+    run.end(100, 1)
+    lines = run.lines()
+    assert "ftrain would have taken 2 actions, with no false alarm" in lines
+    assert "launch 1, step 20: failure: ftrain would have restarted the ranks" in lines
+    assert "time lost to hangs: 0.0 s" in lines
+
+
 def test_a_wait_of_a_running_job_is_open(run, monkeypatch):
     monkeypatch.setattr(JobHosts, "alive", True)
     run.would_have(33, hang())
