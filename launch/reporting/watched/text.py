@@ -70,7 +70,7 @@ def cost_line(cost: Cost | None) -> str:
 
 def _action_lines(found: WatchFindings) -> Iterator[str]:
     if not (actions := found.actions):
-        yield "ftrain would have taken no action"
+        yield "ftrain would have taken no action of its own"
         return
     alarms = found.false_alarms
     yield f"ftrain would have taken {_counts_text(len(actions), len(alarms))}"

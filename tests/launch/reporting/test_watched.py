@@ -206,14 +206,16 @@ def test_a_later_cost_replaces_the_earlier_and_the_highest_node_counts(run):
         (10, 100, 0, "too little evidence yet"),
         (None, 100, 1, "too little evidence yet"),
         (10, 90_000, 0, "only as a precaution"),
-        (10, 100, 1, "yes"),
+        (10, 100, 1, "too little evidence yet"),  # Ctrl-C
+        (10, 100, None, "yes"),
     ],
 )
 def test_the_answer_needs_a_failure_or_a_day(tmp_path, capsys, start_s, end_s, code, answer):
     run = WrittenRun(tmp_path, capsys)
     run.launch(0, start_s=start_s)
     run.log(end_s, ev.SummaryEvent(data=ev.SummaryData({"steps": 5}, counted_step=5)))
-    run.end(end_s, code)
+    if code is not None:
+        run.end(end_s, code)
     report = run.report()
     assert f"answer: {answer}." in report
     for advice in ("next step: preset=core\n", "also needs a Session"):
