@@ -77,17 +77,15 @@ def _hangs(
     """The hangs of a launch, and the number of waits that the log does not explain."""
     spans: list[Span] = []
     unknown: list[Span] = []
+    doubtful: list[Span] = []  # unknown too, unless another record shows a hang then
     for one in actions:
         if one.outcome is Outcome.NO_WAIT or not one.report.waited_s:
             continue
         known = (one.began_s, one.ended_s or one.began_s + one.report.waited_s)
         # The ranks of a node may train on while its agent is silent.
-        may_have_trained = one.report.cause == "silent_node" and one.outcome is not Outcome.ENDED
-        if not may_have_trained:
-            spans.append(known)
-        if may_have_trained or one.ended_s is None:
+        (doubtful if one.report.cause == "silent_node" else spans).append(known)
+        if one.ended_s is None:
             unknown.append(known)
-    explained = spans + unknown
     for epoch, reported_s, waited_s in _reported_waits(log):
         advanced = log.has_advanced(epoch, reported_s, waited_s) if counts_steps else None
         if advanced or log.has_finished(epoch):
@@ -98,8 +96,9 @@ def _hangs(
         outlasted_ranks = failed_s is not None and failed_s <= reported_s
         if outlasted_ranks or not (advanced is None or may_yet_end):
             spans.append((began_s, failed_s or log.ended_s))
-        elif not any(first_s < reported_s and began_s < last_s for first_s, last_s in explained):
-            unknown.append((began_s, reported_s))
+        else:
+            doubtful.append((began_s, reported_s))
+    unknown += [one for one in doubtful if not any(a < one[1] and one[0] < b for a, b in spans)]
     return spans, len(_merged(unknown))
 
 

@@ -40,7 +40,7 @@ def loss_lines(lost: LostTime) -> Iterator[str]:
     yield hangs
     yield f"time lost to slow ranks and links: {_time_text(lost.slow_s)}"
     yield f"time lost to restarts: {_time_text(lost.restarts_s)}"
-    if lost.restarts_within_s:
+    if lost.restarts_within_s >= 0.05:
         yield f"  within launches: {_time_text(lost.restarts_within_s)}"
     if lost.queue_s or lost.restarts_between_s or lost.unknown_restarts:
         parts = [f"{_time_text(lost.queue_s)} in the queue"]

@@ -147,6 +147,16 @@ def test_slow_ranks_and_silent_agents_are_no_hangs(run):
     assert "time lost to hangs: 0.0 s; not known in full for 1 wait" in report
 
 
+@pytest.mark.parametrize(("others_wait", "lost"), [(True, (60, 0)), (False, (0, 1))])
+def test_a_node_that_stays_silent_is_a_hang_only_if_ranks_wait(run, others_wait, lost):
+    run.would_have(43, hang(cause="silent_node", ranks=(), nodes=(1,)))
+    if others_wait:
+        run.wait(70, 30)
+    run.samples(40, 99, 20)
+    run.end(100, 1)
+    assert (run.lost()["hangs_s"], run.lost()["unknown_waits"]) == lost
+
+
 def test_corruption_is_no_false_alarm_although_the_job_goes_on(run):
     corruption = hang(cause="silent_corruption", waited_s=0, setting="")
     run.would_have(30, corruption)
