@@ -26,6 +26,7 @@ from ftrain.comms.protocol.messages import (
     NodeState,
     Notice,
     OpenStore,
+    Order,
     RepairOrder,
 )
 from ftrain.comms.transport.channel import Channel, Identity
@@ -133,7 +134,8 @@ class CoordinatorClient:
     def _dispatch(self, message: object) -> None:
         if isinstance(message, Directive):
             self.directive_s = time.monotonic()
-            self._on_directive(message)
+            if message.order is not Order.WAIT:
+                self._on_directive(message)
         elif isinstance(message, Mtbf):
             self.mtbf = message
         elif isinstance(message, CheckpointEvery):

@@ -45,8 +45,9 @@ def diagnose_command(tokens: Sequence[str]) -> int:
     jobs = group_directories(root) or [root]
     for job in jobs:
         read_run_record(job)
-        config = replace(read_job(job / "job.json").config.detection, **changed)
-        verdicts += [("" if job == root else job.name, one) for one in replay(job, config)]
+        settings = read_job(job / "job.json").config
+        replayed = replay(job, replace(settings.detection, **changed), settings.launch.watch)
+        verdicts += [("" if job == root else job.name, one) for one in replayed]
     if found.json:
         omitted = ("wall_s", "stacks")
         rows = [
@@ -65,9 +66,11 @@ def diagnose_command(tokens: Sequence[str]) -> int:
     return 0
 
 
-def replay(run_dir: Path, config: DetectionConfig) -> Iterator[VerdictEvent]:
+def replay(
+    run_dir: Path, config: DetectionConfig, watching: bool = False
+) -> Iterator[VerdictEvent]:
     """The verdicts on one job, each with the time of the message that led to it."""
-    rules = DiagnosisRules(config)
+    rules = DiagnosisRules(config, watching=watching)
     for now_s, message in read_telemetry(run_dir):
         for output in rules.receive(now_s, message):
             if isinstance(output, Diagnosis):

@@ -44,6 +44,8 @@ def selftest_command(tokens: Sequence[str]) -> int:
     found = parser.parse_args([token for token in tokens if token in _OWN])
     request = parse_launch([token for token in tokens if token not in _OWN])
     config = resolve(request.overrides, request.user_config)
+    if config.launch.watch:
+        raise UsageError("ftrain selftest tests recovery, and preset=watch has none: leave it out")
     _check(request, config)
     given = config.launch.nproc_per_node > 1 or any(
         override.lstrip("+").startswith("launch.nproc_per_node=") for override in request.overrides

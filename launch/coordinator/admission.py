@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ftrain.checkpoint.remote.filesystems import place_name
+from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, Notice
 from ftrain.comms.transport.channel import Channel
 from ftrain.launch.common.output.host_names import own_name
@@ -20,13 +21,16 @@ from ftrain.launch.coordinator.host_registry import HostRegistry
 
 
 class Admission:
-    """Leaves the file by which hosts recognise the checkpoint directory, and admits them."""
+    """Leaves the file by which hosts recognise the checkpoint directory, and admits them.
 
-    def __init__(self, job: JobContext) -> None:
+    Hosts are compared with ``launched``, since the features of a watched job see other settings.
+    """
+
+    def __init__(self, job: JobContext, launched: JobSpec) -> None:
         self._job = job
         self._mark = leave_mark(job.spec, job.launch)
         takeover = job.term is not None and job.term.stored.has_begun
-        self._hosts = HostRegistry(job.spec, takeover=takeover)
+        self._hosts = HostRegistry(launched, takeover=takeover)
 
     async def assign(self, channel: Channel) -> None:
         """Answer a host that asks for a node rank."""

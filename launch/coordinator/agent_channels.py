@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from ftrain.comms import wire
 from ftrain.comms.errors import PeerLostError
-from ftrain.comms.protocol.messages import Directive
+from ftrain.comms.protocol.messages import Directive, Order
 from ftrain.comms.transport.channel import Channel
 
 
@@ -24,9 +24,13 @@ class AgentChannels:
 
     A directive names every node, so it is encoded once for all of them.  The membership machine
     repeats directives, but a connection delivers or breaks, so each is sent once per connection.
+
+    With ``heartbeats``, a short ``WAIT`` takes the place of each repeat.  It shows the agent of a
+    watched job that the machine still decides.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, heartbeats: bool = False) -> None:
+        self._heartbeats = heartbeats
         self._agents: dict[int, _Agent] = {}
         self._encoded: dict[bool, tuple[Directive, bytes]] = {}  # with and without a formation
 
@@ -68,6 +72,8 @@ class AgentChannels:
             elif (payload := self._encode(message)) != agent.directive:
                 agent.directive = payload
                 agent.channel.post_encoded(payload)
+            elif self._heartbeats:
+                agent.channel.post(Directive(message.epoch, Order.WAIT))
 
     def _encode(self, directive: Directive) -> bytes:
         large = directive.formation is not None

@@ -83,9 +83,9 @@ class Coordinator:
         self.term = term
         self.launch = term.stored.launch if term else launch_id(job_path)
         self.directories = JobOwnership(job, job_path, self.launch)
-        self.agents = AgentChannels()
+        self.agents = AgentChannels(heartbeats=job.config.launch.watch)
         self._connections = HostConnections(self._host_disconnected)
-        self._admission = Admission(self)
+        self._admission = Admission(self, job)
 
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()

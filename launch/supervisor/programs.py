@@ -62,7 +62,8 @@ def command_of(request: LaunchRequest, config: FtrainConfig) -> list[str]:
         return []  # its command accepts fewer arguments than its ranks, such as --ddp_backend
     if os.path.basename(path) in _TOOLS or launcher_of([path, *arguments]):
         return [path, *arguments]
-    if _is_wrapper(path):
+    # A watched script with a number of ranks is each rank's program, as under torchrun.
+    if (config.launch.attach or not gives_ranks(request, config)) and _is_wrapper(path):
         return [sys.executable, name if is_path else path, *arguments]
     if is_path and path.endswith(".sh") and not os.access(path, os.X_OK):
         return ["bash", *request.argv]

@@ -19,6 +19,10 @@ def check_scratch_launch(command: str, request: LaunchRequest, config: FtrainCon
         raise UsageError(
             f"ftrain {command} needs a script: ftrain {command} [launch options] train.py"
         )
+    if config.launch.watch:
+        raise UsageError(
+            f"ftrain {command} tests recovery, and preset=watch has none: leave it out"
+        )
     if not command_of(request, config):
         _check_program(command, with_command(request, config))
     if config.launch.nnodes > 1 and not config.launch.local_nodes:

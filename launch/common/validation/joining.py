@@ -120,8 +120,6 @@ def join_request(job: JobSpec) -> JoinRequest:
     for group, values in groups.items():
         if group not in _OWN_GROUPS:
             facts |= {f"{group}.{name}": str(value) for name, value in values.items()}
-    if job.config.launch.watch:  # the coordinator has no checkpoints then, whatever a Session has
-        del facts["checkpoint.enabled"]
     shared = {name: value for name, value in facts.items() if name not in _OWN_KEYS}
     launch = job.config.launch
     arguments = hashlib.sha256(ascii(job.argv[1:]).encode()).hexdigest()

@@ -34,6 +34,7 @@ from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import hardware_text, script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait
+from ftrain.recovery.protocol.diagnosis.left_out import would_have
 from ftrain.recovery.protocol.diagnosis.rules import (
     DiagnosisRules,
     Measured,
@@ -99,6 +100,7 @@ class JobDiagnosis(JobFeature):
         self._hardware = hardware
         self._manager_of = manager_of
         self._watching = job.config.launch.watch
+        self._would_repair = job.config.numerics.enabled
         self._rules = DiagnosisRules(self._config, watching=self._watching)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
@@ -219,7 +221,7 @@ class JobDiagnosis(JobFeature):
         stacks = await self._read_stacks(epoch, found.stacks_of[:1])
         stacks |= await self._read_stacks(epoch, found.stacks_of[1:])
         if self._watching:
-            self._announce(epoch, _with_left_out_action(found), "report", stacks)
+            self._announce_left_out(epoch, found, stacks)
             return
         action = "restart" if found.failures else "report"
         # A restart would not bring a cut link back.
@@ -316,22 +318,17 @@ class JobDiagnosis(JobFeature):
         if (epoch, node) in self._refused_swaps or self._rules.without_session:
             return
         self._refused_swaps.add((epoch, node))
-        action = WouldHave(
-            action=Action.SWAP,
-            cause=found.syndrome.value,
-            epoch=epoch,
-            step=found.step,
-            ranks=found.ranks,
-            nodes=(node,),
-        )
+        action = replace(would_have(Action.SWAP, found, epoch), nodes=(node,))
         self._tell(Notice("would_have", f"node {node} stays slow: {action.text}", asdict(action)))
 
-
-def _with_left_out_action(found: Diagnosis) -> Diagnosis:
-    """The verdict on a job that is only watched, with what ftrain would have done."""
-    done = "restarted the ranks" if found.failures else "only reported this"
-    text = f"{found.text.rstrip('.')}. Without preset=watch, ftrain would have {done}"
-    return replace(found, text=text, failures=())
+    def _announce_left_out(self, epoch: int, found: Diagnosis, stacks: dict[str, str]) -> None:
+        """Announce a verdict on a job that is only watched, with what ftrain would have done."""
+        done = "restarted the ranks" if found.failures else "only reported this"
+        if found.syndrome is Syndrome.CORRUPTION and self._would_repair and not found.failures:
+            done = "restarted the ranks from the last state on which they agreed"
+            self._leave_out(would_have(Action.RESTART, found, epoch))
+        text = f"{found.text.rstrip('.')}. Without preset=watch, ftrain would have {done}"
+        self._announce(epoch, replace(found, text=text, failures=()), "report", stacks)
 
 
 def _manager_address(job: JobContext, node: int) -> str:

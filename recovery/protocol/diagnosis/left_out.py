@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from ftrain.comms.protocol.diagnosis_messages import ProbeResult, TelemetryReport
 from ftrain.configs.schema import DetectionConfig
@@ -13,6 +14,18 @@ from ftrain.recovery.protocol.would_have import Action, WouldHave
 _HANGS = (Syndrome.COMMUNICATION_HANG, Syndrome.NONCOMMUNICATION_HANG)
 # The timeout that a verdict names.  hang_steps is left out, since hang_s overrides it.
 _TIMEOUT_KEY = re.compile(r"detection\.(?:gil_busy|loader_stall|user_stall)_s")
+
+
+def would_have(action: Action, found: Diagnosis, epoch: int) -> WouldHave:
+    """The record of an action that a verdict would have led to."""
+    return WouldHave(
+        action=action,
+        cause=found.syndrome.value,
+        epoch=epoch,
+        step=found.step,
+        ranks=found.ranks,
+        nodes=found.nodes,
+    )
 
 
 class LeftOutRestarts:
@@ -56,16 +69,9 @@ class LeftOutRestarts:
             setting = named[0] if named else "detection.hang_s"
         else:
             self._lasting.add(found.syndrome)
-        action = WouldHave(
-            action=Action.RESTART,
-            cause=found.syndrome.value,
-            epoch=self._epoch,
-            step=found.step,
-            ranks=found.ranks,
-            nodes=found.nodes,
-            waited_s=round(self._waited_s(reports, setting), 3),
-            setting=setting,
-        )
+        action = would_have(Action.RESTART, found, self._epoch)
+        waited_s = round(self._waited_s(reports, setting), 3)
+        action = replace(action, waited_s=waited_s, setting=setting)
         if found.syndrome is not Syndrome.CORRUPTION:  # training on does not disprove that
             self._open = action, self._now_s, self._newest
         yield found

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 from launching import FTRAIN, Launch, launched, wait_for
@@ -14,7 +15,7 @@ from s3_server import free_port
 from small_disk import small_disk
 from unknown_trainer_runs import NOTIFY, notifications
 
-from ftrain.recovery.injection.faults import CATALOGUE
+from ftrain.recovery.injection.faults import CATALOGUE, NEED_SESSION
 
 pytestmark = pytest.mark.end_to_end
 
@@ -122,9 +123,17 @@ def test_ranks_outlive_hangs_and_ftrains_failures_and_end_as_a_failed_rank_does(
     assert {"verdict", "would_have", "incident"} <= {one["kind"] for one in notifications(tmp_path)}
     assert all(one["data"]["hooks_s"] > 0 for one in launch.events("watch_cost"))
     assert not (tmp_path / "run/checkpoints").exists()
+    report = ftrain(tmp_path, "report", "run").stdout
+    assert "overrides that avoid false alarms: detection.hang_s=" in report
+    assert "next step: preset=core" in report
+    counts = ftrain(tmp_path, "report", "--anonymous", "run").stdout
+    assert "noncommunication_hang" in counts
+    assert "train.py" not in counts
 
 
-def test_ranks_are_new_unseeded_processes_with_the_results_of_torchrun(tmp_path, reference, cold_start):
+def test_ranks_are_new_unseeded_processes_with_the_results_of_torchrun(
+    tmp_path, reference, cold_start
+):
     with watched(tmp_path, "--nproc-per-node=2") as launch:
         assert launch.wait() == 0
     found = result(tmp_path)
@@ -161,6 +170,16 @@ PASSES = {
     "failing_disk": "",
 }
 HANGS = {"gil_hang": "rank=1", "skip_collective": "rank=1"}
+# Under torchrun a Session raises an error for a non-finite update, and notices nothing else.
+NUMBERS = {"nan_once": 1, "nan_on_node": 1, "nan_batch": 1}
+NUMBERS |= {"spike": 0, "gradient_flip": 0, "bit_flip": 0}
+
+
+def test_every_kind_of_fault_is_tried_or_refused():
+    without_target = {"smp", "worker_server", "slow_snapshot_manager", "slow_fork_server"}
+    tried = {*ENDS, *PASSES, *HANGS, *NUMBERS, *without_target, "fleet_coordinator", "oom"}
+    assert tried == set(CATALOGUE)
+    assert {kind.name.lower() for kind in NEED_SESSION} <= {*HANGS, *NUMBERS}
 
 
 def fault(kind, keys):
@@ -169,7 +188,6 @@ def fault(kind, keys):
 
 @pytest.mark.parametrize("kind", [*ENDS, *PASSES])
 def test_a_fault_leaves_the_job_as_under_torchrun(tmp_path, reference, kind):
-    assert kind in CATALOGUE
     tokens = fault(kind, (ENDS | PASSES)[kind])
     with watched(tmp_path, NODES, *tokens, "detection.user_warn_s=3") as launch:
         code = launch.wait()
@@ -194,6 +212,17 @@ def test_a_hung_session_is_named_and_left_until_a_signal_comes(tmp_path, kind):
         # gloo raises an error when the collectives' sizes differ.
         assert launch.wait() == 1
     assert len(launch.events("formation")) == 1
+
+
+@pytest.mark.parametrize("kind", NUMBERS)
+def test_a_session_meets_bad_numbers_as_under_torchrun(tmp_path, kind):
+    target = {"nan_on_node": "node=1", "spike": ""}.get(kind, "rank=1")
+    with watched(tmp_path, NODES, *fault(kind, target), arguments=["session"]) as launch:
+        assert launch.wait() == NUMBERS[kind]
+    assert "before this fault was injected" not in launch.shown
+    assert len(launch.events("formation")) == 1
+    if kind == "bit_flip":
+        assert actions(launch, cause="silent_corruption")
 
 
 def test_a_session_keeps_torchruns_checkpoints_and_moves_on_to_core(tmp_path, reference):
@@ -230,12 +259,14 @@ def test_a_stop_reaches_the_ranks_without_a_coordinator(tmp_path, how):
 def test_hosts_end_as_their_ranks_do_when_no_coordinator_can_run(tmp_path, reference, fails):
     (tmp_path / "hold").touch()
     tokens = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{free_port()}", NOTIFY]
-    tokens += ["launch.rejoin_timeout_s=10", "detection.node_lease_s=1"]
+    tokens += ["launch.rejoin_timeout_s=6", "detection.node_lease_s=1"]
     secret = {"FTRAIN_SECRET": "a test's secret"}
-    with (
-        watched(tmp_path, *tokens, "--node-rank=0", env=secret) as first,
-        watched(tmp_path, *tokens, "--node-rank=1", env=secret, run_dir="own") as second,
-    ):
+    with ExitStack() as stack:
+        first = stack.enter_context(watched(tmp_path, *tokens, "--node-rank=0", env=secret))
+        # A host that has a coordinator waits for the others beyond launch.rejoin_timeout_s.
+        wait_for(lambda: [one for one in first.events("wait") if one["data"]["waited_s"] > 8], 120)
+        other = watched(tmp_path, *tokens, "--node-rank=1", env=secret, run_dir="own")
+        second = stack.enter_context(other)
         await_training(first)
         (tmp_path / "run/job.json").unlink()  # so every further coordinator fails to start
         first.kill("ftrain.launch.coordinator")

@@ -437,7 +437,7 @@ def test_a_refused_host_leaves_no_trace(job):
     job.term = mock.Mock()
     with mock.patch.multiple(admission, leave_mark=mock.Mock(), HostRegistry=mock.DEFAULT) as made:
         made["HostRegistry"]().admit = mock.AsyncMock(return_value="another script")
-        answer = asyncio.run(admission.Admission(job).admit(JoinRequest(1, ()), None))
+        answer = asyncio.run(admission.Admission(job, job.spec).admit(JoinRequest(1, ()), None))
     assert answer.refused == "another script"
     job.term.joined.assert_not_called()
     assert not job.log.method_calls
