@@ -245,7 +245,8 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
     split = launch.time_split(now_s)
     yield "elapsed_seconds", {}, split.elapsed_s
     if launch.account.steps_known:
-        yield "goodput_seconds", {}, split.goodput_s
+        if not launch.account.watched:  # the split knows only hangs that a restart has ended
+            yield "goodput_seconds", {}, split.goodput_s
         yield "recomputed_steps_total", {}, launch.account.steps_recomputed
     for cause, seconds in split.lost_s.items():
         yield "lost_seconds", {"cause": cause}, seconds

@@ -108,3 +108,17 @@ def test_a_directive_is_sent_once_on_each_connection():
     with agents.connected(channel):
         agents.send(0, stop)
     assert list(map(wire.decode, sent)) == [run, stop, stop]
+
+
+def test_a_watched_node_gets_a_short_heartbeat_in_place_of_each_repeat():
+    sent, short = [], []
+    agents = AgentChannels(heartbeats=True)
+    channel = SimpleNamespace(
+        peer=SimpleNamespace(node=0), post_encoded=sent.append, post=short.append
+    )
+    run = Directive(2, Order.RUN, formation(4))
+    with agents.connected(channel):
+        for _ in range(3):
+            agents.send(0, run)
+    assert list(map(wire.decode, sent)) == [run]
+    assert short == [Directive(2, Order.WAIT)] * 2

@@ -25,6 +25,7 @@ from ftrain.launch.exporter.collector import (
     JobSource,
     LoggedValues,
     RunCollector,
+    _launch_samples,
 )
 from ftrain.launch.exporter.server import CONNECTIONS_MAX, MetricsServer
 from ftrain.launch.reporting.follow import LogFollower
@@ -53,6 +54,14 @@ def test_time_is_split_during_and_after_an_incident():
         "protection": 0,
     }
     assert (split.elapsed_s, split.goodput_s) == (100, 73)
+
+
+@pytest.mark.parametrize("watch", [False, True])
+def test_a_watched_job_has_no_goodput_since_its_hangs_would_count_as_training(watch):
+    launch = RunSummary.of([events.LaunchEvent(launch="a", wall_s=100, watch=watch)]).latest
+    names = {name for name, _, _ in _launch_samples(launch, 200)}
+    assert "elapsed_seconds" in names
+    assert ("goodput_seconds" in names) != watch
 
 
 @pytest.mark.parametrize("every", [1, 7, 20])

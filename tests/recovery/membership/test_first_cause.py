@@ -121,3 +121,12 @@ def test_a_hang_during_the_restart_is_named_after_the_death_that_caused_the_rest
     killed = RankFailure(1, "signal", "SIGKILL", 1)
     hung = RankFailure(1, "stall", "rank 1 is idle", 2, job_wide=True)
     assert Trouble((killed, hung)).describe(()) == "rank 1 died: SIGKILL; rank 1 is idle"
+
+
+def test_the_last_traceback_of_a_watched_rank_gives_its_error():
+    first = "Traceback (most recent call last):\n  File 'a.py', line 1\nKeyError: 'handled'\n"
+    last = "Traceback (most recent call last):\n  File 'a.py', line 2\n    f()\nValueError: bad\n"
+    prefixed = "".join(f"[rank3]: {line}" for line in last.splitlines(keepends=True))
+    for text in (last, prefixed):
+        assert peer_errors.last_error_line(f"{first}loss 0.3\n{text}bye\n") == "ValueError: bad"
+    assert peer_errors.last_error_line("ValueError: only mentioned\n") == ""
