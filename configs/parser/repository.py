@@ -99,9 +99,14 @@ class Repository(ConfigRepository):
         presets = [layer for layer in files_of(PRESET) if layer.built_in]
         base = [Layer(self._base[group], group) for group in self._base if group != PRESET]
         layers = [Layer(self._root, ""), *(_with_presets(layer, presets) for layer in base)]
+        # Hydra lists the groups' defaults after the preset, where they would undo a user's own.
+        has_own_preset = any(not layer.built_in for layer in files_of(PRESET))
         for path, layer in found:
             layers += [one for group in self._chosen_by[path] for one in files_of(group)]
-            layers.append(_with_presets(layer, presets) if layer in base else layer)
+            if layer not in base:
+                layers.append(layer)
+            elif not has_own_preset:
+                layers.append(_with_presets(layer, presets))
         layers += [one for group in chosen if group != PRESET for one in files_of(group)]
         return [layer for layer in layers if layer not in presets]
 

@@ -418,8 +418,12 @@ def _with_wanted_features(config: FtrainConfig, is_set: Callable[[str], bool]) -
     if is_set("launch.disabled_features"):
         return config
     recovery = config.recovery
+    rewinds = config.numerics.rewinds_max > 0
     wanted = {
-        "spikes": config.numerics.rewinds_max > 0,
+        "spikes": rewinds,
+        "overflows": rewinds,  # a loss scaler that skips every update starts a rewind too
+        "unsaved_values": recovery.in_place,  # a trainer that has one must restart instead
+        "warm_spares": recovery.in_place and config.launch.spares > 0,
         "restart_check": is_set("recovery.check") and recovery.check != "off",
         "skip_init": is_set("recovery.skip_init") and recovery.skip_init,
     }

@@ -43,6 +43,12 @@ STANDALONE_KEYS = frozenset(
         "events.bytes_max",
     }
 )
+# The keys that turning a feature off also sets, without the user naming them.
+_FEATURE_OF = {
+    "detection.diagnosis": "diagnosis",
+    "recovery.check": "restart_check",
+    "recovery.skip_init": "skip_init",
+}
 
 
 def configured(
@@ -58,7 +64,9 @@ def configured(
     ignored = [
         public_name(key)
         for key, value in changed_keys(settings).items()
-        if key not in STANDALONE_KEYS and not (key.endswith(".enabled") and not value)
+        if key not in STANDALONE_KEYS
+        and not (key.endswith(".enabled") and not value)
+        and _FEATURE_OF.get(key) not in settings.launch.disabled_features
     ]
     if ignored and environment.rank == 0:
         where = "under preset=watch" if environment.watcher else "without `ftrain launch`"
