@@ -14,6 +14,7 @@ from ftrain.launch.reporting.incidents import complete_at
 from ftrain.launch.reporting.summary import LaunchSummary
 from ftrain.recovery.protocol.membership.effects import EndJob
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
+from ftrain.runtime.base.unchecked import unchecked_note
 
 _WITH_STDERR = ("2", "3")  # values of --tee and --redirects
 # NCCL's error for two ranks on one GPU, and torch's errors for tensors on two GPUs.
@@ -54,8 +55,8 @@ def left_behind_note(launch: LaunchSummary) -> str:
 def _repeat(job: JobSpec, launch: LaunchSummary) -> str:
     """The end of the line of a launch that has only restored a result."""
     gaps = dict.fromkeys(one.data.uncompared for one in launch.choices)
-    uncompared = "".join(f"; not compared: {text}" for text in gaps if text)
-    return f"{uncompared}; {new_run_advice(job)}"
+    uncompared = "; not compared: ".join(filter(None, gaps))
+    return f"{unchecked_note(job.config, uncompared)}; {new_run_advice(job)}"
 
 
 def log_note(job: JobSpec, end: EndJob, failures: Mapping[int, tuple[int, RankFailure]]) -> str:

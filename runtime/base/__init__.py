@@ -9,6 +9,7 @@ The runtime can't import the launcher, and reaches it through ``rank_process.py`
 - ``transient_errors.py``: recognizes errors that can pass, such as a server's outage.
 - ``stop_signals.py``: makes the exit code 75 if a script ends its own loop after a stop signal.
 - ``notices.py``: warnings that may come before a Session exists.
+- ``unchecked.py``: words for the checks that a launch has turned off.
 - ``own_steps.py``: the steps that messages name, which each run and trainer counts from 0.
 - ``process_group.py``: backends, agreement between ranks, and recognizing a peer's failure.
 - ``collective_kernels.py``: intercepts collectives with kernels on torch's ``c10d`` operators.

@@ -10,6 +10,7 @@ from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.own_checkpoints import first_start_notice
 from ftrain.launch.reporting.incidents import begins
 from ftrain.recovery.protocol.membership.transitions import Phase
+from ftrain.runtime.base.unchecked import unchecked_note
 
 
 class LaunchStart(JobFeature):
@@ -28,6 +29,7 @@ class LaunchStart(JobFeature):
             start = f"--continue has found no saved run, so this one {start}"
         elif start.startswith("found") and job.log.steps.numbers.has_several:
             start += ", which is the newest of several runs"
+        start += unchecked_note(job.spec.config)
         job.log.announce(Notice("info", f"ftrain: run directory {job.spec.run_dir}; {start}", {}))
         job.features[JobInterval].give_advice()
 

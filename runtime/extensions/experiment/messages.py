@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.base.unchecked import unchecked_note
 from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, OtherWeights
 from ftrain.runtime.extensions.experiment.records import Record
 from ftrain.runtime.extensions.experiment.rules import UNCLEAR
@@ -150,8 +151,7 @@ def restored(
     if several or record.identity.loop:
         text = f"{record.name}: {text}"
     text += ". This launch gets that result" + f", although {changes}" * bool(changes.texts())
-    if changes.uncompared:
-        text += f"; not compared: {changes.uncompared}"
+    text += unchecked_note(environment.config, changes.uncompared)
     return f"{text}. To train from step 0, {new_run(environment)}"
 
 

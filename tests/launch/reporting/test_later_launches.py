@@ -112,6 +112,22 @@ def test_a_launch_without_a_step_says_so(restored, last, said):
 
 
 @pytest.mark.parametrize(
+    ("off", "unchecked"),
+    [
+        (("fingerprints", "unsaved_values"), "; edits and unsaved values are not checked"),
+        (("fingerprints",), "; edits are not checked"),
+        (("unsaved_values",), "; unsaved values are not checked"),
+        (("spikes",), ""),
+    ],
+)
+def test_a_complete_run_says_what_was_not_checked(off, unchecked):
+    job = SimpleNamespace(config=FtrainConfig(launch=LaunchConfig(disabled_features=off)))
+    launch = launch_of([48], report(48, step_offset=0, complete=True))
+    line = last_line(job, EndJob(0, DONE), launch, saved=True, paused=False, unsound="")
+    assert f"already complete at step 48, so no step was trained{unchecked}; to train" in line
+
+
+@pytest.mark.parametrize(
     ("restored", "last"),
     [
         ([48], report(96, step_offset=48)),  # another experiment
