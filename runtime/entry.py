@@ -36,7 +36,6 @@ def before_script(
     from ftrain.runtime.extensions.diagnosis.without_session import diagnose_script
     from ftrain.runtime.extensions.experiment.weights import watch_loads, were_loaded
     from ftrain.runtime.extensions.fast_restart.compiler.caches import share_compile_caches
-    from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
     from ftrain.runtime.extensions.own_checkpoints.disk_space import retry_saves
     from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves
     from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
@@ -60,7 +59,10 @@ def before_script(
     share_compile_caches(run_handoff(context.config), rank)
     if link is None:
         return
-    skipping.watch(context, rank, link.fail)
+    if context.config.recovery.skip_init:
+        from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
+
+        skipping.watch(context, rank, link.fail)
     if context.config.recovery.in_place:
         from ftrain.runtime.extensions.fast_restart.in_place.rank import install
 

@@ -8,7 +8,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import torch
 import torch.distributed as dist
@@ -30,15 +30,15 @@ from ftrain.runtime.base.rank_process import before_rerun, mark_loaded, mark_ses
 from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.experiment.program import PROGRAM
 from ftrain.runtime.extensions.fast_restart.in_place.rank import installed
+from ftrain.runtime.extensions.optional import import_extensions
 from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
-from ftrain.runtime.extensions.pipeline.stage import find_stage
 from ftrain.runtime.extensions.replicas.identity import assign_data, group_of
-from ftrain.runtime.extensions.replicas.place import rates_of
 from ftrain.runtime.script.frames import callers, function_name
 from ftrain.runtime.script.loop import LoopExits, Place, function_of, loop_head
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.data.notices import stream_notice
 from ftrain.runtime.state.data.opening import open_data
+from ftrain.runtime.state.optimizers.rates import rates_of
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units
@@ -53,6 +53,9 @@ from ftrain.runtime.step.loop_end import LoopEnd, passes_through
 from ftrain.runtime.step.shared_steps import SharedSteps
 from ftrain.runtime.step.skipped.dry_runs import unfinished
 from ftrain.runtime.step.status import Stage
+
+if TYPE_CHECKING:
+    from ftrain.runtime.extensions.pipeline.stage import StageState
 
 __all__ = ["Session", "linger", "unsaved"]
 
@@ -148,6 +151,7 @@ class Session:
         call, PROGRAM.call = PROGRAM.call, None
         _refuse_second_session(environment, is_trainer=call is not None)
         disable(environment.config.launch.disabled_features)
+        import_extensions(environment.config)
         saving, directory = environment.config.checkpoint, checkpoint_directory(environment)
         _check_total_updates(total_updates, replicas)
         passes = accumulation_of(environment, accumulate)
@@ -156,7 +160,7 @@ class Session:
         _check_features(models, environment, data, replicas)
         optimizers, scaler = _unwrapped(optimizer, scaler)
         _prepare_shards(models, replicas if environment.config.fleet.coordinator else None)
-        stage = find_stage(models, environment, scaler)
+        stage = _find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
         state_type = first(one.state_type(models, optimizers, replicas) for one in adapters())
         training = (state_type or TrainingState)(
@@ -599,6 +603,19 @@ def _check_features(
         models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
     )
     check(filter(is_on, used), note if environment.rank == 0 else lambda _: None)
+
+
+def _find_stage(
+    models: Mapping[str, torch.nn.Module], environment: RankEnvironment, scaler: Any
+) -> StageState | None:
+    """The stage of a Pipeline among the models.  Raises SessionError as ``find_stage`` does."""
+    # A script that has built a Pipeline has imported this, and so has a job with CheckFree.
+    if "ftrain.runtime.extensions.pipeline.module" not in sys.modules:
+        return None
+    import ftrain.runtime.extensions.pipeline.observer  # noqa: F401
+    from ftrain.runtime.extensions.pipeline.stage import find_stage
+
+    return find_stage(models, environment, scaler)
 
 
 def _check_total_updates(total: Any, replicas: str | None) -> None:

@@ -67,6 +67,7 @@ from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
 from ftrain.runtime.base.patching.switches import disable
+from ftrain.runtime.extensions import optional
 
 _AGENT_GONE = 3  # exit code of a copy
 _LATE_IMPORTS = 4  # exit code of a copy
@@ -94,7 +95,9 @@ PRELOADED = (
     "multiprocessing.queues",
     "multiprocessing.synchronize",
     "ftrain.runtime.session",
-    "ftrain.runtime.extensions.fast_restart.initial_weights.skipping",
+    *optional.feature_modules(),
+    optional.REPLICA_GROUPS,
+    optional.PIPELINES,
     "ftrain.runtime.extensions.fast_restart.compiler.caches",
     "ftrain.runtime.step.monitor.main_thread",
     "ftrain.runtime.extensions.own_checkpoints.saves",

@@ -1,11 +1,12 @@
 """The features that the runtime's lower layers do not import, each in a folder of its own.
 
-An extension registers an observer (``runtime/step/observers/base.py``), and ``standard.py`` imports
-it for the Session.  Where one does more than observe, a lower layer defines an interface:
-``ReplicaStrategy`` for replica groups, ``RankReplacement`` for recovery in place and warm-ups,
-``ModelStage`` for pipelines, and ``Owner`` for experiments.
+An extension registers an observer (``runtime/step/observers/base.py``), and ``standard.py`` or
+``optional.py`` imports it for the Session.  Where one does more than observe, a lower layer defines
+an interface: ``ReplicaStrategy`` for replica groups, ``RankReplacement`` for recovery in place and
+warm-ups, ``ModelStage`` for pipelines, and ``Owner`` for experiments.
 
-- ``standard.py``: imports the observers and strategies that every Session has.
+- ``standard.py``: imports the observers that every Session has.
+- ``optional.py``: imports the extensions that only some jobs use.
 - ``checks/``: finds values that a restart would lose, and checks that a restart was exact.
 - ``diagnosis/``: records the evidence for hangs, stragglers and replicas that differ.
 - ``numerics/``: finds non-finite updates, loss spikes and silent corruption.

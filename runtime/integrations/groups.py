@@ -15,10 +15,8 @@ import xxhash
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.comms.fleet.state_snapshot import Snapshot
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.base.process_group import Agreement
-from ftrain.runtime.extensions.replicas.diloco.fragments import WholeShard
 from ftrain.runtime.state.data.loader_position import follows_its_sampler
 from ftrain.runtime.state.data.sampling import ResumableSampler
 from ftrain.runtime.state.tensors.tensor_parts import parts_of
@@ -239,6 +237,10 @@ def frozen_digest(model: torch.nn.Module, *, whole: bool = False) -> str:
 
     ``whole``: one that does not depend on the number of ranks, or on wrappers and sharding.
     """
+    # Every trainer imports this module, and only replica groups need these.
+    from ftrain.comms.fleet.state_snapshot import Snapshot
+    from ftrain.runtime.extensions.replicas.diloco.fragments import WholeShard
+
     digest = xxhash.xxh3_64()
     frozen = ((name, one) for name, one in model.named_parameters() if not one.requires_grad)
     for name, parameter in frozen:

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import SessionError
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.batch import Batch, BatchPolicy
 
@@ -145,7 +146,8 @@ class ReplicaStrategy:
         """Leave the fleet.  May be called more than once."""
 
 
-# The extension that implements the subclasses adds the function that chooses one.
+# The extension that implements the subclasses adds the function that chooses one.  Only a job
+# with replica groups imports it.
 factories: list[Callable[[StrategyContext, RankEnvironment, str | None], ReplicaStrategy]] = []
 
 
@@ -153,7 +155,9 @@ def strategy_for(
     context: StrategyContext, environment: RankEnvironment, replicas: str | None
 ) -> ReplicaStrategy:
     """The strategy of a new generation; ``replicas`` is the Session's argument."""
+    if replicas not in (None, "sync", "diloco"):
+        raise SessionError(f"Session(replicas={replicas!r}): it is 'sync', 'diloco' or None")
     if factories:
         return factories[-1](context, environment, replicas)
-    assert replicas is None, "import ftrain.runtime.session first, which loads the extensions"
+    assert environment.context is None or not environment.config.fleet.coordinator
     return ReplicaStrategy(context)

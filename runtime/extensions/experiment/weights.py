@@ -15,9 +15,8 @@ import xxhash
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.experiment.facts import Origin, OtherWeights
-from ftrain.runtime.extensions.fast_restart.initial_weights.skipping import holds_initial_values
 from ftrain.runtime.state.loading.owner import ReadSaved
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.values.samples import Sample
@@ -63,7 +62,13 @@ def watch_loads() -> None:
 
 
 def were_loaded(parameters: Collection[torch.Tensor]) -> bool:
-    """Whether the script has loaded all of ``parameters`` in one of those ways."""
+    """Whether the script has loaded all of ``parameters`` in one of those ways.
+
+    True if the loads are not watched: a script that has resumed must not be stopped for starting
+    over.
+    """
+    if not is_on(FINGERPRINTS):
+        return True
     loaded = {id(one._parameters.get(name)) for one, names in _loaded.items() for name in names}
     return all(id(one) in loaded for one in parameters)
 
@@ -85,6 +90,9 @@ class Weights:
     @staticmethod
     def of(training: TrainingState) -> Weights:
         """Fingerprint the current weights, from a few elements of each.  Waits for a GPU once."""
+        # A job without fingerprints and skip_init does not import this.
+        from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
+
         loaded = {
             id(module._parameters.get(name))
             for model in training.models.values()
@@ -93,7 +101,7 @@ class Weights:
         }
         tensors, flags = [], []
         for parameter, tensor in training.local_parameters():
-            is_random = holds_initial_values(tensor.tensor)
+            is_random = skipping.holds_initial_values(tensor.tensor)
             is_loaded = id(parameter) in loaded or getattr(parameter, _HF_LOADED, False)
             writes = 0 if parameter.is_inference() else min(parameter._version, 255)
             tensors.append(tensor)

@@ -17,6 +17,7 @@ from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.transport.addresses import format_address
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
+from ftrain.runtime.state.optimizers.rates import rates_of
 from ftrain.runtime.step.batch import Batch
 
 
@@ -25,8 +26,6 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
 
     Raises SessionError when script and launch do not mean the same.
     """
-    if replicas not in (None, "sync", "diloco"):
-        raise SessionError(f"Session(replicas={replicas!r}): it is 'sync', 'diloco' or None")
     context = environment.context
     fleet = context.config.fleet if context is not None else None
     if context is None or fleet is None or not fleet.coordinator:
@@ -117,9 +116,3 @@ def terms_of(
         "the number of trained parameters": sum(one.numel() for one in parameters),
     }
     return tuple((name, str(value)) for name, value in terms.items())
-
-
-def rates_of(optimizers: Mapping[str, torch.optim.Optimizer]) -> list[float]:
-    """Learning rates, but none that are tensors: a GPU would have to be waited for."""
-    rates = [group.get("lr") for one in optimizers.values() for group in one.param_groups]
-    return [float(rate) for rate in rates if isinstance(rate, int | float)]

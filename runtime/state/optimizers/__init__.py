@@ -5,5 +5,6 @@
 - ``overrides.py``: optimizers and modules that override ``state_dict`` or ``load_state_dict``.
 - ``fused_adam.py``: the state of Transformer Engine's optimizer.
 - ``step_hooks.py``: step hooks for an optimizer that a framework has wrapped.
+- ``rates.py``: reads the learning rates without waiting for a GPU.
 - ``loss_scale.py``: what a loss scaler did with an update.
 """

@@ -15,6 +15,8 @@ from ftrain.checkpoint.storage.unfinished_saves import remove_unfinished, replac
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import Formation, RestorePlan, ScriptStart
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
+from ftrain.runtime.base.patching import switches
+from ftrain.runtime.extensions.experiment.weights import were_loaded
 from ftrain.runtime.extensions.own_checkpoints import start_over
 from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves
 from ftrain.runtime.step.monitor.step_counter import StepCounter
@@ -123,6 +125,21 @@ def test_dcps_saves_of_an_optimizer_without_state_are_no_steps():
             get_state_dict(script.model, script.optimizer)
             script.train(steps)
         assert counter.step == 6
+
+
+def test_without_fingerprints_only_the_first_weights_are_taken_for_a_new_start(monkeypatch):
+    monkeypatch.setattr(switches, "_off", {"fingerprints"})
+    with rank() as counter:
+        counter.were_loaded = were_loaded
+        rounded = {name: one.bfloat16() for name, one in Script("sgd").train(3)[0].items()}
+    with rank(3, 1e6) as counter:
+        counter.were_loaded = were_loaded
+        Script("sgd").load([rounded], "weights only").train(2)
+        assert counter.start is ScriptStart.NEW_CHECKPOINT
+    with rank(3, 1e6) as counter:
+        counter.were_loaded = were_loaded
+        with pytest.raises(SystemExit, match="started over: 3 steps lost"):
+            Script("sgd").train(1)
 
 
 def test_unrecognized_weights_are_not_taken_for_a_new_start():
