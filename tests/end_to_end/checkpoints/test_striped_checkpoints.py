@@ -41,12 +41,19 @@ def train(folder, steps, *options):
 
 @pytest.mark.end_to_end
 def test_each_node_writes_half_beyond_the_stall_timeout_and_the_run_resumes_exactly(tmp_path):
-    """1.5 MB a node at 0.3 MB/s. A retry would warn, and the third would fail the job."""
+    """1.5 MB a node at 0.3 MB/s. A retry would warn, and the third would fail the job.
+
+    The second launch moves the run to ``preset=core``, and loses a rank.
+    """
     slow = ("checkpoint.bytes_per_s_max=3e5", "snapshot.chunk_bytes=65536")
     sizes, shown = train(tmp_path, 3, *slow, "checkpoint.stall_timeout_s=3.5")
     assert "no checkpoint could be written" not in shown
     assert sizes == pytest.approx([0.5, 0.5], abs=0.02)
-    assert train(tmp_path, 6, "checkpoint.deduplicate=false")[0] == pytest.approx([1, 1], abs=0.02)
+    core = "preset=core", "snapshot.every_steps=2", "faults=kill_rank", "faults.at_step=5"
+    sizes, shown = train(tmp_path, 6, "checkpoint.deduplicate=false", *core)
+    assert sizes == pytest.approx([1, 1], abs=0.02)
+    assert "found the checkpoint of step 3; edits and unsaved values are not checked\n" in shown
+    assert "died: SIGKILL. Restarted from" in shown
     torch.manual_seed(0)
     model = torch.nn.Linear(1000, 256)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)

@@ -181,3 +181,15 @@ def test_under_torchrun_all_ranks_raise_and_the_earlier_checkpoints_stay(tmp_pat
     (directory,) = tmp_path.glob("**/checkpoints")
     assert [version.step for version in DurableStore(directory).survey().versions] == [6, 4]
     assert not seen_after_the_loop(tmp_path)
+
+
+@pytest.mark.end_to_end
+def test_preset_core_finds_a_nan_at_the_next_snapshot_and_replays_or_skips_its_step(tmp_path):
+    faults = schedule("nan_once,at_step:2,rank:0", f"nan_batch,at_step:{BAD_BATCH_AT},rank:1")
+    options = "--nproc-per-node=2", "snapshot.every_steps=7", "numerics=skip", faults
+    with launched(tmp_path, source("ddp"), "preset=core", *options) as launch:
+        assert launch.wait() == 0, launch.shown
+        decisions = [(e["data"]["action"], e["data"]["step"]) for e in launch.events("numerics")]
+        assert [action for action, _ in decisions].count("transient") == 1
+        assert decisions[-1] == ("skip", BAD_BATCH_AT)
+        assert seen_after_the_loop(tmp_path) == [plain(skipped=BAD_BATCH_AT)] * 2

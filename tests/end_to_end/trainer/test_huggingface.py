@@ -45,6 +45,23 @@ def test_kills_change_nothing(tmp_path, reference):
 
 
 @pytest.mark.end_to_end
+def test_kills_change_nothing_under_preset_core(tmp_path, reference):
+    kills = [TO_EDGE, TO_MIDDLE]
+    assert killed(tmp_path, JOB, kills, "preset=core", checks="unchecked") == reference[0]
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize(("first", "second"), [("core", "default"), ("default", "core")])
+def test_a_run_moves_between_the_presets(tmp_path, reference, first, second):
+    preempted(tmp_path, JOB, [], ["accumulation", 11], f"preset={first}")
+    for preset in (second, first):  # the last launch finds the run complete
+        assert killed(tmp_path, JOB, [], f"preset={preset}") == reference[0]
+    choices = [one for one in rows(tmp_path / "run/events.jsonl") if one["kind"] == "choice"]
+    assert [one["data"]["outcome"] for one in choices] == ["continued", "restored"]
+    assert not [one["text"] for one in choices if "although" in one["text"]]
+
+
+@pytest.mark.end_to_end
 def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp_path, reference):
     """Saving step 5 changes the model's config, and step 18 logs.  No evaluation is discarded, so
     the kill there leads to a restart."""

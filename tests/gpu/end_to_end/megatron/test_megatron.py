@@ -203,6 +203,20 @@ def test_an_export_has_the_whole_tensors_of_megatrons_checkpoint(experts):
     assert found == own(folder / "plain", 12)
 
 
+@pytest.mark.end_to_end
+@pytest.mark.gpus(2)
+def test_preset_core_ends_as_under_torchrun(tmp_path):
+    printed = torchrun(tmp_path / "plain", 2, PRETRAIN, *GPT, *TENSOR)
+    kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:1}]"
+    with attached(tmp_path, TENSOR, "--nproc-per-node=2", "preset=core", kill) as launch:
+        finish(launch)
+    (incident,) = launch.events("incident")
+    assert (incident["restore"]["level"], incident["check"]) == ("memory", "unchecked")
+    assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
+    assert metrics(rank_logs(launch)) == metrics(printed)
+    assert "counted 8 and 8" in launch.shown  # by recovery.keep
+
+
 @pytest.fixture(scope="module")
 def paused(tmp_path_factory):
     """A pipeline of two ranks that has left at Megatron's exit interval, between two snapshots."""

@@ -101,11 +101,11 @@ def kill_at(step, rank=1):
     return f"faults.schedule=[{{kind:sigkill,at_step:{step},rank:{rank}}}]"
 
 
-def finish(launch):
+def finish(launch, check="exact"):
     """The launch must end well, after one restart that restored ftrain's state."""
     assert launch.wait(TIMEOUT_S) == 0
     (incident,) = launch.events("incident")
-    assert (incident["restore"]["level"], incident["check"]) == ("memory", "exact")
+    assert (incident["restore"]["level"], incident["check"]) == ("memory", check)
     for complaint in (
         "carry over",
         "may differ",
@@ -176,6 +176,18 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
     later = {one for one in metrics(printed) if step_of(one) > OWN_CHECKPOINT}
     assert metrics(rank_logs(launch)) == later
     assert rank_logs(launch).count("Loading the checkpoint") == 2  # once on each rank
+
+
+@pytest.mark.end_to_end
+@pytest.mark.gpus(2)
+def test_preset_core_ends_as_under_torchrun(tmp_path):
+    printed = torchrun(tmp_path / "plain", "pipeline", 2)
+    prepare(tmp_path)
+    with attached(tmp_path, "pipeline", 2, "preset=core", kill_at(5)) as launch:
+        finish(launch, check="unchecked")
+    assert saved(tmp_path, STEPS + 1) == saved(tmp_path / "plain", STEPS + 1)
+    assert metrics(rank_logs(launch)) == metrics(printed)
+    assert "Loading the checkpoint" not in rank_logs(launch)  # ftrain's state wins
 
 
 @pytest.mark.end_to_end
