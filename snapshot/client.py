@@ -369,12 +369,15 @@ class SnapshotClient:
         step = min(step, self._granted_step)
         with self._parity_changed:
             reached = self._parity_changed.wait_for(
-                lambda: (
-                    not self._parity.needed or max(self._parity.step, self._parity.skipped) >= step
-                ),
-                min(timeout_s, threading.TIMEOUT_MAX),
+                lambda: self.has_parity_for(step), min(timeout_s, threading.TIMEOUT_MAX)
             )
             return None if reached else self._parity.step
+
+    def has_parity_for(self, step: int) -> bool:
+        """Whether :meth:`wait_for_parity` would return at once."""
+        parity = self._parity
+        step = min(step, self._granted_step)
+        return not parity.needed or max(parity.step, parity.skipped) >= step
 
     def wish(self, wish: Wish) -> bool:
         """Send ``wish``; False if another thread is using the connection."""

@@ -170,7 +170,7 @@ class OptimizerHooks:
         began_ns = timer.cpu_ns()
         self._snapshots.drop_boundary()
         self.graphed = self.graphed or in_cuda_graph()
-        if self.graphed or not self._snapshots.backend.is_quiet():
+        if self.graphed or not self._snapshots.backend.is_quiet(self._run.step):
             self._snapshots.wait_for_capture()
             # The wait is a cost of the snapshot, and not of the hooks.
             began_ns = timer.cpu_ns()

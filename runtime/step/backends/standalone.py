@@ -831,7 +831,7 @@ class StandaloneBackend:
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Do nothing: memory for ``tensors`` is reserved only when a checkpoint is written."""
 
-    def is_quiet(self) -> bool:
+    def is_quiet(self, step: int) -> bool:
         """Return False, so that the optimizer's pre-hook never skips :meth:`barrier`.
 
         True would also promise that :meth:`statistics` are the same as at the last optimizer step.

@@ -42,8 +42,20 @@ class Pacer:
 
     @property
     def may_wait(self) -> bool:
-        """Whether :meth:`wait_for_parity` may block."""
+        """Whether :meth:`wait_for_parity` may block in any step."""
         return self.client.lean or (self._config.fixed and self.client.needs_parity)
+
+    def may_wait_in(self, step: int) -> bool:
+        """Whether :meth:`wait_for_parity` may block the update of ``step``.
+
+        A fixed schedule waits only for parity that lags, so most of its steps are quiet too.
+        """
+        if not self.may_wait:
+            return False
+        if self.client.lean:
+            return True
+        required = self._lag.required_step(step)
+        return required is not None and not self.client.has_parity_for(required)
 
     def start_at(self, step: int) -> None:
         """Training starts or resumes at boundary ``step``."""
@@ -55,9 +67,10 @@ class Pacer:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
         forced = last or self.requested
         self.requested = False
-        if self.may_wait:
+        if may_wait := self.may_wait:
             self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
-        elif step in self._quiet_steps and not (forced or self._has_news):
+        is_quiet = step in self._quiet_steps and not (may_wait and self.client.lean)
+        if is_quiet and not (forced or self._has_news):
             self._lag_unchecked = not copied_step_s
             self._previous = step
             return False
@@ -81,9 +94,12 @@ class Pacer:
     def _next_event(self, step: int) -> int:
         """The first boundary after ``step`` that may get a snapshot, unless there is news."""
         follows_schedule = self.schedule is not None and self.schedule.every > 1
-        if not follows_schedule or self._quiet_status.checkpoint_step >= 0:
+        if self._quiet_status.checkpoint_step >= 0:
             return step + 1
-        found = self.timetable.next_event(step)
+        if follows_schedule:
+            found = self.timetable.next_event(step)
+        else:  # a longer interval, as in a replica group, is a multiple of this one
+            found = step + self._config.fixed_steps - step % self._config.fixed_steps
         if self._checkpoints.enabled and (every := self._checkpoints.every_steps):
             return min(found, step + every - step % every)
         return found

@@ -38,6 +38,15 @@ def test_snapshots_fall_on_the_same_updates_wherever_a_rank_resumes(start, setti
     assert taken == [step for step in (13, 21, 33, 41) if step > start]
 
 
+def test_a_fixed_schedule_may_wait_only_for_parity_that_is_behind():
+    pacer = pacer_with(5)
+    pacer.start_at(0)
+    pacer.client.has_parity_for = lambda step: step <= 10
+    assert [step for step in range(27) if pacer.may_wait_in(step)] == [25, 26]  # 3 intervals on
+    pacer.client.lean = True
+    assert pacer.may_wait_in(1)
+
+
 @pytest.mark.parametrize(("every", "taken"), [(16, [32]), (500, [21, 25, 37])])
 def test_a_checkpoint_does_not_wait_for_the_end_of_a_long_fixed_interval(every, taken):
     """Until a snapshot commits, the ranks try again after 4 and 16 steps."""
@@ -77,6 +86,35 @@ def test_remembering_the_next_event_changes_no_decision(seed):
             pacer.client.schedule_status, pacer.requested = status, requested
             due = pacer.at_boundary(step, last=False, copied_step_s=0.0)
             decisions.append((due, pacer.schedule, pacer.every, due and pacer.next_is_due))
+        assert decisions[0] == decisions[1]
+    assert remembered
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_remembering_the_next_event_changes_no_decision_of_a_fixed_schedule(seed):
+    rng = random.Random(seed)
+    settings = rng.choice([5, 12, 50]), rng.choice([0, 37])
+    copied_step_s = rng.choice([0.0, 0.02])
+    pacers = [pacer_with(*settings) for _ in range(2)]
+    pacers[1]._next_event = lambda step: step + 1
+    status = ScheduleStatus()
+    step = 0
+    lean = False
+    remembered = 0
+    for _ in range(400):
+        step += rng.choice([1, 1, 4])
+        lean ^= rng.random() < 0.02
+        if rng.random() < 0.04:
+            status = replace(status, checkpoint_step=rng.choice([-1, -1, step + 5]))
+        requested = rng.random() < 0.02
+        remembered += step in pacers[0]._quiet_steps
+        decisions = []
+        for pacer in pacers:
+            pacer.client.configure_mock(schedule_status=status, lean=lean)
+            pacer.requested = requested
+            due = pacer.at_boundary(step, last=False, copied_step_s=copied_step_s)
+            waits = pacer.client.wait_for_parity.call_count
+            decisions.append((due, waits, due and (pacer.every, pacer.next_is_due)))
         assert decisions[0] == decisions[1]
     assert remembered
 

@@ -221,7 +221,7 @@ class Hooked:
         self.weight.grad = torch.ones(1)
         self.optimizer = kind([self.weight], lr=1.0)
         training = SimpleNamespace(hookable=lambda: [self.optimizer])
-        self.run = SimpleNamespace(training=training, updates=0)
+        self.run = SimpleNamespace(training=training, step=0, updates=0)
         self.status = StepStatus(Stage.IN_STEP)
         self.loop = LoopSettings()
         self.strategy = mock.Mock(dropped=False)
