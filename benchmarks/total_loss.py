@@ -2,13 +2,14 @@
 
 ::
 
-    python benchmarks/total_loss.py [--parts quiet costs healthy points]
+    python benchmarks/total_loss.py [--parts quiet costs healthy points core]
     python benchmarks/total_loss.py --parts        # only print and draw the stored results
 
 quiet    Pairs of launches measure what a step without a save and the idle launcher cost.
 costs    Short launches measure what a save and a restart cost.
 healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
 points   Runs with real kills check two points of the curve.
+core     Pairs as in `quiet`, with preset=core and the default in turn, and each one's calls.
 
 Each part replaces its figures in the result file.  docs/reference/benchmarks.md has the method.
 """
@@ -45,6 +46,7 @@ from common import (
     write_results,
 )
 from loss_model import Failure, Job, adaptive_loss_s, best_fixed_loss_s, random_failures
+from total_loss_job import BLOCK_STEPS
 
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.output.formatting import age_text
@@ -61,6 +63,8 @@ POINTS = {MINUTE: 5, 4 * MINUTE: 3}  # the time between failures, and their numb
 TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
+NO_SNAPSHOTS = "snapshot.every_steps=1000000"
+PRESETS = "default", "core"
 PAIRS = 5  # of launches without saves
 PAIR_SETTLING_S = 6.0  # a generation's first ten steps are timed
 PAIR_STEPS = 40
@@ -79,12 +83,15 @@ def running(
     dcp_every: int | None = None,
     history: FailureHistory | None = None,
     turn: float | None = None,
+    count_calls: bool = False,
 ) -> Iterator[Launch]:
     """The job after its first step: under ftrain, or with ``dcp_every`` under torchrun."""
     command = [*FTRAIN, "launch", f"--local-nodes={NODES}", "--spares=1", "--run-dir=run"]
     script = [JOB, f"--state-bytes={STATE_BYTES}", f"--step-s={STEP_S}"]
     if turn is not None:
         script += [f"--turn={turn}", f"--step-s={PAIR_STEP_S}", f"--collectives={COLLECTIVES}"]
+    if count_calls:
+        script.append("--count-calls")
     if dcp_every is not None:
         command = [*TORCHRUN, "--standalone", f"--nproc-per-node={NODES}", "--max-restarts=100"]
         script.append(f"--dcp-every={dcp_every}")
@@ -131,13 +138,13 @@ def launcher_cpu_s(launch: Launch) -> Counter[str]:
     return found
 
 
-def measure_pair(turn: float) -> Record:
+def measure_pair(turn: float, *overrides: str) -> Record:
     """Both systems run at once and take turns, so that the machine's changing speed hits both.
 
     Returns each one's mean time awake in a step, by collectives, and its launcher's cores.
     """
     with (
-        running("snapshot.every_steps=1000000", turn=turn) as ours,
+        running(NO_SNAPSHOTS, *overrides, turn=turn) as ours,
         running(dcp_every=0, turn=0.5 - turn) as plain,
     ):
         launches = {"ftrain": ours, "dcp": plain}
@@ -157,6 +164,37 @@ def measure_pair(turn: float) -> Record:
                 means = {key: fmean(one[key] for one in steps) for key in ("wall_s", "cpu_s")}
                 found[arm][str(count)] = means
     return found
+
+
+def step_calls(*overrides: str, dcp_every: int | None = None) -> float:
+    """The training thread's calls of Python and C functions in a step with one collective."""
+    with running(*overrides, dcp_every=dcp_every, turn=0.0, count_calls=True) as launch:
+        steps = next_steps(launch, 3 * BLOCK_STEPS)[-BLOCK_STEPS:]  # the first are timed
+        return median(one["calls"] for one in steps if one["collectives"] == 1)
+
+
+def measure_presets() -> Record:
+    """What each preset adds to a step.  They alternate, so that the machine's speed hits both."""
+    pairs: dict[str, list[Record]] = {preset: [] for preset in PRESETS}
+    for n, preset in itertools.product(range(PAIRS), PRESETS):
+        pairs[preset].append(measure_pair(n % 2 / 2, f"preset={preset}"))
+    plain_calls = step_calls(dcp_every=0)
+    return {
+        preset: {
+            "added_s": added_s(pairs[preset], 1, "cpu_s"),
+            "added_calls": step_calls(NO_SNAPSHOTS, f"preset={preset}") - plain_calls,
+        }
+        for preset in PRESETS
+    }
+
+
+def report_presets(presets: Record) -> None:
+    """Print what each preset adds to a step with one collective."""
+    rows = []
+    for preset, found in presets.items():
+        each_ms = [1e3 * one for one in found["added_s"]]
+        rows.append((preset, found["added_calls"], median(each_ms), min(each_ms), max(each_ms)))
+    print_table("Added to a step", ("preset", "calls", "median ms", "least", "most"), rows)
 
 
 def other_threads_cores(launch: Launch, began_ns: int) -> float:
@@ -381,6 +419,8 @@ def report(stored: Record) -> None:
     """Print all figures, and draw the curve."""
     if "quiet" in stored:
         report_pairs(stored["quiet"])
+    if "core" in stored:
+        report_presets(stored["core"])
     ours, dcp = jobs(stored["costs"])
     print(f"ftrain: {ours}\nDCP: {dcp}")
     for name, one in stored.get("healthy", {}).items():
@@ -405,7 +445,7 @@ def report(stored: Record) -> None:
 def main() -> None:
     """Measure the chosen parts, and report."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parts = "quiet", "costs", "healthy", "points"
+    parts = "quiet", "costs", "healthy", "points", "core"
     parser.add_argument("--parts", nargs="*", default=parts, help=" ".join(parts))
     chosen, stored = {*parser.parse_args().parts}, stored_results(NAME)
     if not chosen.issubset(parts) or not (stored or chosen >= {"quiet", "costs"}):
@@ -423,6 +463,8 @@ def main() -> None:
             stored[part] = measure_healthy(ours)
         elif part == "points":
             stored[part] = [measure_point(ours, dcp, *point) for point in POINTS.items()]
+        elif part == "core":
+            stored[part] = measure_presets()
         write_results(NAME, stored)
     report(stored)
 

@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import shutil
+import sys
 import threading
 import time
 from argparse import ArgumentParser, Namespace
@@ -81,11 +82,14 @@ def in_turns(training: Training, steps: Iterable[int], records: TextIO, args: Na
     woke_s = 0.0
     woke_cpu_s: Counter[int] = Counter()
     collectives = 0
+    events: list[str] = []
     for step in steps:
+        sys.setprofile(None)
         if collectives:
             threads_s = python_threads_cpu_s()
             awake = {"wall_s": time.monotonic() - woke_s, "cpu_s": (threads_s - woke_cpu_s).total()}
             awake["other_threads_s"] = threads_s.total() - threads_s[0]
+            awake["calls"] = events.count("call") + events.count("c_call")
             record = {"step": step, "t_ns": time.monotonic_ns(), "collectives": collectives}
             records.write(json.dumps(record | awake) + "\n")
         now_s = time.monotonic()
@@ -93,6 +97,9 @@ def in_turns(training: Training, steps: Iterable[int], records: TextIO, args: Na
         time.sleep(woke_s - now_s)  # stands for the GPU's work
         woke_cpu_s = python_threads_cpu_s()
         collectives = args.collectives if step // BLOCK_STEPS % 2 else 1
+        if args.count_calls:
+            events.clear()
+            sys.setprofile(lambda frame, event, argument: events.append(event))
         for _ in range(collectives - 1):
             dist.all_reduce(FLAG, group=alone)
         training.step(done=False)
@@ -106,6 +113,7 @@ def main() -> None:
     parser.add_argument("--dcp-every", type=int, help="default: protected by ftrain")
     parser.add_argument("--collectives", type=int, default=1, help="with --turn")
     parser.add_argument("--turn", type=float, help="step at this share of each period of --step-s")
+    parser.add_argument("--count-calls", action="store_true", help="with --turn; spoils the times")
     args = parser.parse_args(namespace=Namespace(host="sleeping"))
     dist.init_process_group("gloo")
     takes_turns = args.turn is not None
