@@ -108,14 +108,24 @@ def flatten(config):
     return found
 
 
+def part_for(choice, printed):
+    """The group that a choice fills.  A preset sets keys of any group."""
+    tree = yaml.safe_load(printed)
+    group = choice.split("=")[0]
+    if group != "preset":
+        return tree[group]
+    groups = {name: keys for name, keys in tree.items() if isinstance(keys, dict)}
+    return {f"{name}.{key}": value for name, keys in groups.items() for key, value in keys.items()}
+
+
 def chosen(choice):
     """The resolved config group after a choice such as ``diloco=async``."""
     fleet = ["--replica-groups", "2", "--run-id", "x"] if choice == "store=etcd" else []
-    return yaml.safe_load(output("launch", "--cfg", "job", *fleet, choice))[choice.split("=")[0]]
+    return part_for(choice, output("launch", "--cfg", "job", *fleet, choice))
 
 
 def changed_by(choice):
-    defaults = yaml.safe_load(output("launch", "--cfg", "job"))[choice.split("=")[0]]
+    defaults = part_for(choice, output("launch", "--cfg", "job"))
     return {key: new for key, new in chosen(choice).items() if new != defaults[key]}
 
 
