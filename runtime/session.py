@@ -150,8 +150,7 @@ class Session:
         environment = environment_with(config)
         call, PROGRAM.call = PROGRAM.call, None
         _refuse_second_session(environment, is_trainer=call is not None)
-        disable(environment.config.launch.disabled_features)
-        import_extensions(environment.config)
+        _choose_features(environment)
         saving, directory = environment.config.checkpoint, checkpoint_directory(environment)
         _check_total_updates(total_updates, replicas)
         passes = accumulation_of(environment, accumulate)
@@ -594,6 +593,12 @@ def _remember(session: Session, directory: str) -> None:
     _session = weakref.ref(session)
     mark_session()
     _directories.add(directory)
+
+
+def _choose_features(environment: RankEnvironment) -> None:
+    """Turn off the optional features that the settings name, and import the others."""
+    disable(environment.config.launch.disabled_features)
+    import_extensions(environment.config)
 
 
 def _check_features(
