@@ -169,8 +169,11 @@ def measure_pair(turn: float, *overrides: str) -> Record:
 def step_calls(*overrides: str, dcp_every: int | None = None) -> float:
     """The training thread's calls of Python and C functions in a step with one collective."""
     with running(*overrides, dcp_every=dcp_every, turn=0.0, count_calls=True) as launch:
-        steps = next_steps(launch, 3 * BLOCK_STEPS)[-BLOCK_STEPS:]  # the first are timed
-        return median(one["calls"] for one in steps if one["collectives"] == 1)
+        records = launch.wait_for(
+            lambda found: any(one["step"] > 3 * BLOCK_STEPS for one in found), 300
+        )
+    steps = [one for one in records if one["step"] > 2 * BLOCK_STEPS]  # the first block is timed
+    return median(one["calls"] for one in steps if one["collectives"] == 1)
 
 
 def measure_presets() -> Record:

@@ -12,9 +12,10 @@ import json
 import math
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import cache, partial
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # ftrain need not be installed
@@ -56,6 +57,13 @@ LAUNCHER_CORES = QUIET["ftrain"]["launcher_cores"] / 2  # on each of that job's 
 RANK_CORES = QUIET["ftrain"]["rank_cores"]  # for the heartbeat and ftrain's other threads in a rank
 RECORDING_S = 300 * 87e-6  # for its collectives; "Diagnosis" in docs/reference/benchmarks.md
 STEP_COST_S = QUIET["ftrain"]["step_s"] - QUIET["dcp"]["step_s"] + RECORDING_S / SAMPLE_EVERY
+# The presets were measured together, but not in the run above, and the machine's speed changes.
+# So only their ratio is used.  It applies to a step with one collective: both record the others.
+PRESETS_S = {name: median(one["added_s"]) for name, one in stored("total_loss")["core"].items()}
+ONE_COLLECTIVE = stored("total_loss")["costs"]["quiet"]["1"]
+CORE_SAVING_S = (ONE_COLLECTIVE["ftrain"]["step_s"] - ONE_COLLECTIVE["dcp"]["step_s"]) * (
+    1 - PRESETS_S["core"] / PRESETS_S["default"]
+)
 
 
 def by_size(figures: Sequence[float], gpus: int) -> float:
@@ -293,6 +301,12 @@ def ftrain_share(
     return paid_share(job, training_share, ftrain_pause_s(job), job.spares)
 
 
+def core_share(job: Figures, *, costly: bool) -> float:
+    """The loss in a month with ``preset=core``, whose restarts are assumed to be as fast."""
+    step_cost_s = max(0.0, job.step_cost_s - CORE_SAVING_S)
+    return ftrain_share(replace(job, step_cost_s=step_cost_s), costly=costly)
+
+
 def result_rows(*, costly: bool) -> dict[str, Callable[[Figures], float]]:
     """The function for each row.  torchrun's loss does not depend on the length of the run."""
 
@@ -305,6 +319,7 @@ def result_rows(*, costly: bool) -> dict[str, Callable[[Figures], float]]:
     }
     for run, run_s in RUNS_S.items():
         found[f"ftrain, a {run}"] = partial(ftrain_share, costly=costly, run_s=run_s)
+    found["ftrain, a month, core"] = partial(core_share, costly=costly)
     found["ftrain, a month, recording all"] = partial(ftrain_share, costly=costly, recording=True)
     return found
 

@@ -57,7 +57,7 @@ def printed(script, capsys):
 @pytest.mark.slow
 def test_the_page_has_the_printed_results_and_inputs(printed):
     output = printed()
-    assert len(results(output)) == 11
+    assert len(results(output)) == 13
     assert results(PAGE) == results(output)
     inputs = {row[0]: row[1:6] for row in rows(output)}
     on_page = [row for row in rows(PAGE) if "`--" in row[0]]
@@ -102,7 +102,7 @@ def test_the_script_needs_only_msgspec(tmp_path):
     (tmp_path / "msgspec").symlink_to(Path(msgspec.__file__).parent)
     command = [sys.executable, "-S", ROOT / "benchmarks/when_it_pays.py", "--gpus=1024"]
     output = subprocess.check_output(command, env={"PYTHONPATH": str(tmp_path)}, text=True)
-    assert len(results(output)) == 11
+    assert len(results(output)) == 13
 
 
 def test_both_systems_follow_young_if_only_saves_cost_time(script):
@@ -196,7 +196,7 @@ def test_the_output_says_if_parity_does_not_fit(printed):
 )
 def test_extreme_figures_give_percentages(printed, arguments):
     shares = [float(row[2]) for row in results(printed(arguments))[1:]]
-    assert len(shares) == 10
+    assert len(shares) == 12
     assert all(0 <= share <= 100 for share in shares)
 
 
