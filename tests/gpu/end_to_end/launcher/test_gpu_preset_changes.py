@@ -1,0 +1,17 @@
+"""On a GPU too, a rank under a preset differs from one under torchrun by what patches.md lists."""
+
+import pytest
+from preset_inventories import check, under_preset, under_torchrun
+
+pytestmark = [pytest.mark.end_to_end, pytest.mark.gpus(2)]
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), "cuda")
+
+
+@pytest.mark.parametrize("preset", ["watch", "core"])
+def test_a_rank_has_the_listed_changes_without_a_session_and_with_one(tmp_path, plain, preset):
+    loops = ("plain", "session")
+    check(plain, under_preset(tmp_path, preset, "cuda", loops), preset, "cuda", loops)
