@@ -52,6 +52,7 @@ while the job is slow |
 | GPU | If the rank trains on one |
 | restore | After the Session has restored a state |
 | at times | Depending on timing and on the state's size |
+| Any other | If the job has or uses that |
 
 `model`, `parameter`, `optimizer` and `scaler` are the objects that the Session was given. Names
 that begin with `runtime`, `checkpoint`, `comms` or `launch` are ftrain's modules.

@@ -1,7 +1,10 @@
 """The features of a rank: what each changes in the process, and which private interfaces it uses.
 
-docs/reference/patches.md is generated from this list.  torch and DeepSpeed may rename any private
-interface.  Code that uses a new one adds it here, which a test enforces, in one of two ways:
+docs/reference/patches.md is generated from this list.  A change that a plain script gets under
+``preset=watch`` or ``preset=core`` also needs a row in docs/preset_changes.toml.
+
+torch and DeepSpeed may rename any private interface.  Code that uses a new one adds it here, which
+a test enforces, in one of two ways:
 
 - ``module:a.b`` is an attribute.
 - ``module:Class#name`` is an attribute of instances, or a key.  It is taken to exist if the class's
@@ -81,7 +84,8 @@ SESSION = Feature(
     "`Join.__enter__`, `notify_join_context` and "
     "`_get_num_nonjoined_procs`, to notice uneven steps. The script's handlers of stop signals, to "
     "tell a stop from the end of the run. In a skipped step of a loop without `data=`: the "
-    "optimizers' `step`, a dispatch mode that drops writes to the state, and a hook on the models",
+    "optimizers' `step`, a dispatch mode that drops writes to the state, and a forward pre-hook on "
+    "the models. Without torchrun or a launcher, handlers for `SIGTERM`, `SIGINT` and `SIGUSR1`",
 )
 DDP = Feature("DistributedDataParallel", (f"{_DDP}#_comm_hooks",))
 DTENSOR = Feature(
@@ -122,7 +126,15 @@ STATEFUL_LOADER = Feature(
     ("torchdata.stateful_dataloader:StatefulDataLoader#_initial_iter_for_state_dict",),
     if_imported=True,
 )
-REPLICA_GROUPS = Feature("replica groups", (_CALLBACKS,))
+REPLICA_GROUPS = Feature(
+    "replica groups",
+    (_CALLBACKS,),
+    changes="Gradient hooks on all parameters and a DDP communication hook, to average gradients "
+    "between groups. An attached trainer's saving and logging functions, so that one group writes. "
+    "Sockets, and the threads `ftrain-fleet`, `ftrain-fleet-step`, `ftrain-accept`, "
+    "`ftrain-connect`, `ftrain-ring`, `ftrain-ring-in`, `ftrain-ring-out`, `ftrain-probe`, "
+    "`ftrain-heal`, `ftrain-fetch`, `ftrain-diloco` and `ftrain-rounds`, with unnamed helpers",
+)
 DCP_READER = Feature("FtrainReader", ("torch.distributed.checkpoint._traverse:set_element",))
 DCP_FILES = Feature(
     "DCP export and import",
@@ -152,7 +164,8 @@ DEEPSPEED_SAVES = Feature(
     "DeepSpeed's checkpoint engine",
     _each(f"{_ENGINE}.", "_take_model_step _copy_recovery_script"),
     changes="After `use()`: `create_checkpoint_engine`, and the engine's `load_checkpoint`, "
-    "`_take_model_step` and `_copy_recovery_script`, to save and choose checkpoints",
+    "`_take_model_step` and `_copy_recovery_script`, to save and choose checkpoints. The threads "
+    "`ftrain-copy` and `ftrain-write`, and a step hook on all optimizers that waits for the copy",
 )
 DEEPSPEED_PEERS = Feature(
     "saving from DeepSpeed", ("torch.distributed.distributed_c10d:_get_default_store",)
@@ -168,6 +181,8 @@ DDP_BUCKETS = Feature(
         "torch._C:_distributed_c10d.BuiltinCommHookType",
     ),
     "with three or more ranks, the first step after a restart may differ in its last bits",
+    changes="A restore replaces DDP's `reducer` and its autograd hooks, to keep the order of the "
+    "buckets. The communication hook is registered again",
 )
 WRAPPER_NAMES = Feature(
     "recognizing module wrappers",
@@ -280,7 +295,7 @@ IN_PLACE = Feature(
     "`_init_one_process_group`, `rendezvous`, `_store_based_barrier`, `_sync_params_and_buffers`, "
     "`_start_coalescing` and `_end_coalescing`, to reconnect groups. `_open_zipfile_writer`, "
     "`_save`, `serialize_file` and `_tensor_to_object`, so that a discarded step saves and sends "
-    "nothing",
+    "nothing. The threads `ftrain-abort` and `ftrain-dynamic-sizes`",
 )
 WARM_SPARES = Feature(
     "warming up spares",
@@ -316,7 +331,8 @@ WORKER_SIGNALS = Feature(
     "a signal to all processes may end DataLoader workers before the last step is saved",
     key="worker_signals",
     changes="`_set_worker_signal_handlers`, and in DataLoader workers the stop signals and "
-    "`Popen.__init__`, so that workers finish the last step when a scheduler signals every process",
+    "`Popen.__init__`, so that workers finish the last step when a scheduler signals every process."
+    " Each worker has the thread `ftrain-sigterm` and a fork handler",
 )
 DYNAMIC_SHAPES = Feature(
     "saving torch.compile's dynamic sizes",
@@ -343,7 +359,8 @@ COMPILE_CACHES = Feature(
     "a spare compiles anew, and a kill can leave a damaged library in Inductor's cache",
     key="compile_caches",
     changes="Inductor's `CppBuilder.build`, `iterate_over_candidates`, `_load_library`, "
-    "`_probe_load`, `record_artifact` and `LocalCacheBackend._get`, to copy compiled code",
+    "`_probe_load`, `record_artifact` and `LocalCacheBackend._get`, to copy compiled code. The "
+    "thread `ftrain-compiled-files`",
 )
 SKIP_INIT = Feature(
     "skipping the initialization of weights",
@@ -361,22 +378,41 @@ SKIP_INIT = Feature(
     ),
     "a restart initializes the weights that it then restores",
     key="skip_init",
-    changes="While a model of over 2 million parameters is set up: a `TorchFunctionMode`, "
-    "`Module._call_impl`, `Thread.start`, `_no_grad_trunc_normal_`, `_broadcast_coalesced` and "
-    "Dynamo's `_callback_from_stance`, to skip random fills in a restart",
+    changes="A global parameter registration hook, to notice a model of over 2 million parameters. "
+    "While that is set up: a `TorchFunctionMode`, `Module._call_impl`, `Thread.start`, "
+    "`_no_grad_trunc_normal_`, `_broadcast_coalesced`, Dynamo's `_callback_from_stance` and a fork "
+    "handler, to skip random fills in a restart",
 )
 
 BACKWARD = Feature(
     "the non-finite check and audits",
     ("torch._subclasses.fake_tensor:is_fake",),
     changes="`torch.autograd.backward`, to see the loss. It is left alone while `spikes`, "
-    "`nan_origin`, `resize_check` and audits are off",
+    "`nan_origin`, `resize_check` and audits are off. In an audited step, gradient hooks on all "
+    "parameters",
 )
 ATTACH = Feature(
     "ftrain.attach()",
-    changes="Functions of the attached trainer and its loops, to drive the steps. Under `--attach` "
-    "also each adapter's training function, each trainer class's training method and "
-    "`__init_subclass__`, and `__build_class__` if the program defines that class",
+    changes="Functions of the attached trainer and its loops, and the class of Lightning's data "
+    "fetcher, to drive the steps. A step hook on all optimizers if a subclass overrides the loop. "
+    "Under `--attach` also each adapter's training function, each trainer class's training method "
+    "and `__init_subclass__`, and `__build_class__` if the program defines that class",
+)
+COMMANDS = Feature(
+    "launching a whole command",
+    changes="In the command's own processes, through `sitecustomize`: the launch functions of "
+    "torchrun, Accelerate and DeepSpeed, `init_process_group`, `sys.excepthook`, and the "
+    "constructors of `TrainingArguments`, Lightning's `Trainer` and `Optimizer`, to find the job",
+)
+PIPELINES = Feature(
+    "pipelines",
+    changes="Process groups for the stages. Once, a `TorchFunctionMode`, to compare the pipeline "
+    "with the model's own `forward`",
+)
+NUMERICAL_FAULTS = Feature(
+    "injecting numerical faults",
+    changes="While such a fault acts: `torch.autograd.backward`, a gradient hook, or step hooks on "
+    "all optimizers",
 )
 ACCELERATE_NAMING = Feature(
     "Accelerate's checkpoint numbers",
@@ -413,7 +449,8 @@ RESTART_CHECK = _optional(
     "restarts are unchecked, and state that can't be restored is found only at a restart",
     "Reads batches, losses, state, and the script's values and source, to compare them. Until the "
     "first update after a restart, a descriptor in its class shows if a lost attribute is read. "
-    "Compares the ranks' shards once through the process group's store",
+    "Compares the ranks' shards once through the process group's store. On a GPU, the thread "
+    "`ftrain-sample`",
 )
 UNSAVED_VALUES = _optional(
     "unsaved_values",
@@ -446,7 +483,8 @@ TRACKERS = _optional(
     "`${now:...}`, to continue one run. With "
     "`--attach`, also those that name, delete or write the output folders and logs of "
     "LLaMA-Factory, ms-swift and axolotl. In a resumed run, `open` until the first step, to keep "
-    "the files of a folder that may be another experiment's",
+    "the files of a folder that may be another experiment's. The threads `ftrain-trackers`, "
+    "`ftrain-trackers-leave` and `ftrain-mlflow`",
 )
 TRAINER_FILES = _optional(
     "trainer_files",
@@ -473,7 +511,7 @@ CACHED = _optional(
     "functions with ftrain.cached run each time",
     "During such a call: `os.environ`, `sys.argv`, `os.stat`, `lstat`, `access`, the receiving "
     "methods of sockets, `Connection._send_bytes` and the class of your own modules, to see what "
-    "it reads. An audit hook stays, and is idle between calls",
+    "it reads. An audit hook and a fork handler stay, and are idle between calls",
 )
 STEP_COUNTER = _optional(
     "step_counter",
@@ -484,7 +522,8 @@ STEP_COUNTER = _optional(
 LATE_IMPORTS = _optional(
     "late_imports",
     "a restart repeats the imports inside the script's functions",
-    "importlib's `_find_and_load_unlocked` until the first step, to record what to preload",
+    "importlib's `_find_and_load_unlocked` and an unlisted thread until the first step, to record "
+    "what to preload",
 )
 SHARED_MEMORY = _optional(
     "shared_memory",

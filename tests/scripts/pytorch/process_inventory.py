@@ -32,7 +32,9 @@ def in_package(module):
 
 def is_own(namespace):
     """Also a module of the package that runs under another name, such as ``sitecustomize``."""
-    return in_package(namespace.get("__name__")) or str(namespace.get("__file__")).startswith(FOLDER)
+    return in_package(namespace.get("__name__")) or str(namespace.get("__file__")).startswith(
+        FOLDER
+    )
 
 
 def module_of(code):
@@ -281,7 +283,8 @@ def state():
     }
     if torch := sys.modules.get("torch"):
         found["torch.set_num_threads"] = torch.get_num_threads()
-        found["process groups"] = len(torch.distributed.distributed_c10d._world.pg_map)
+        if groups := torch.distributed.distributed_c10d._world.pg_map:
+            found["process groups"] = len(groups)
     return found
 
 

@@ -79,7 +79,9 @@ def differences(record, plain):
         if not kernel.startswith(PRELOADED_KERNELS):
             yield "kernels", "torch.ops." + kernel.removesuffix("/BackendSelect").replace("/", ".")
     for kind in ("threads", "descriptors"):
-        more = (name for name, count in found[kind].items() if count > same_point[kind].get(name, 0))
+        more = (
+            name for name, count in found[kind].items() if count > same_point[kind].get(name, 0)
+        )
         # The emulator has a thread for each CUDA stream.
         yield from ((kind, name) for name in more if name != "emulated-stream")
     for kind in ("signals", "variables", "state"):
@@ -88,7 +90,7 @@ def differences(record, plain):
                 yield kind, name
 
 
-def true_terms(record, preset, device, loops):
+def true_terms(record, rank, preset, device, loops):
     """The terms of the page's conditions that hold at the record's point."""
     point = record["point"]
     has_session = point == "session" or (point == "end" and "session" in loops)
@@ -101,6 +103,8 @@ def true_terms(record, preset, device, loops):
         "timed": record["timed"],
         "Session": has_session,
         "no Session": not has_session,
+        "rank 0": rank == 0,
+        "a Session that starts a run": has_session and record["attempt"] == 0,
         "GPU": device == "cuda",
         "restore": has_session and record["attempt"] > 0,
     }
@@ -126,12 +130,14 @@ def check(plain, ranks, preset, device, loops):
         steps = {(one["point"], one["timed"]) for one in found}
         assert steps >= {(loop, timed) for loop in loops for timed in (False, True)}
         for record in found:
-            terms = true_terms(record, preset, device, loops)
+            terms = true_terms(record, rank, preset, device, loops)
             required = set(documented(changes, preset, terms))
             allowed = set(documented(changes, preset, terms | {"at times"}))
             present = set(differences(record, plain[rank]))
             if record["point"] == "start":
                 required.discard(("state", "torch.manual_seed"))  # the script reads it later
+            if record["attempt"]:  # torchrun counts restarts too, and has had none
+                present.remove(("variables", "TORCHELASTIC_RESTART_COUNT"))
             place = f"{record['point']}{' (timed)' * record['timed']}"
             for problem, pairs in (("unlisted", present - allowed), ("absent", required - present)):
                 for kind, name in pairs:
