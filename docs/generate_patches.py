@@ -50,6 +50,7 @@ features list for them. A wrapper keeps the function's name and signature.
 while the job is slow |
 | Session, no Session | Once the script has a Session, or until then |
 | GPU | If the rank trains on one |
+| checkpoints | Once a Session writes a checkpoint itself, as it does under torchrun |
 | restore | After the Session has restored a state |
 | at times | Depending on timing and on the state's size |
 | Any other | If the job has or uses that |

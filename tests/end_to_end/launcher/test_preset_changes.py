@@ -21,7 +21,8 @@ def test_a_rank_has_the_listed_changes_without_a_session_and_with_one(tmp_path, 
     ("preset", "loop"), [("watch", "plain"), ("watch", "session"), ("core", "plain")]
 )
 def test_a_script_with_one_loop_has_the_listed_changes(tmp_path, plain, preset, loop):
-    check(plain, under_preset(tmp_path, preset, "cpu", [loop]), preset, "cpu", [loop])
+    ranks = under_preset(tmp_path, preset, "cpu", [loop], "checkpoint.every_steps=5")
+    check(plain, ranks, preset, "cpu", [loop])
 
 
 def test_a_restored_rank_has_the_listed_changes(tmp_path, plain):

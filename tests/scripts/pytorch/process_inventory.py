@@ -17,6 +17,7 @@ import resource
 import signal
 import sys
 import threading
+import time
 import types
 from pathlib import Path
 
@@ -24,6 +25,9 @@ PACKAGE = "ftrain"
 FOLDER = os.path.dirname(importlib.util.find_spec(PACKAGE).origin) + os.sep  # imports nothing
 PR_GET_PDEATHSIG = 2
 THREAD_STARTERS = ("unlisted_thread", "switches")  # modules that only call a thread's function
+THREAD_START_S = 10.0
+
+nameless_threads = 0  # of native code
 
 
 def in_package(module):
@@ -209,12 +213,23 @@ def read_all(pattern, read):
             continue
 
 
-def threads():
+def count_threads():
     """How many there are of each name. Linux names a thread of Python's like the process."""
     counts = collections.Counter(read_all("task/*/comm", lambda path: path.read_text().strip()))
     python = list(python_threads())
-    counts["unnamed"] = counts.pop(Path("/proc/self/comm").read_text().strip()) - len(python) - 1
+    counts["unknown"] = counts.pop(Path("/proc/self/comm").read_text().strip()) - len(python) - 1
     return +counts + collections.Counter(python)
+
+
+def threads():
+    """The counts, once each new thread has reached its function or has proved to have none."""
+    global nameless_threads
+    deadline = time.monotonic() + THREAD_START_S
+    while (counts := count_threads())["unknown"] > nameless_threads:
+        if time.monotonic() > deadline:
+            nameless_threads = counts["unknown"]
+        time.sleep(0.01)
+    return counts
 
 
 def signal_name(number):

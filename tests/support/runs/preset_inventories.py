@@ -104,7 +104,8 @@ def true_terms(record, rank, preset, device, loops):
         "Session": has_session,
         "no Session": not has_session,
         "rank 0": rank == 0,
-        "a Session that starts a run": has_session and record["attempt"] == 0,
+        "a new run": has_session and record["attempt"] == 0,
+        "checkpoints": has_session and preset == "watch",
         "GPU": device == "cuda",
         "restore": has_session and record["attempt"] > 0,
     }
