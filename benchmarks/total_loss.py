@@ -9,7 +9,7 @@ quiet    Pairs of launches measure what a step without a save and the idle launc
 costs    Short launches measure what a save and a restart cost.
 healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
 points   Runs with real kills check two points of the curve.
-core     Pairs as in `quiet`, with preset=core and the default in turn, and each one's calls.
+core     Pairs as in `quiet`, with each preset in turn, and each one's calls.
 
 Each part replaces its figures in the result file.  docs/reference/benchmarks.md has the method.
 """
@@ -64,7 +64,7 @@ TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
 EVERY = 4  # steps between the saves whose cost is measured
 SETTLING_STEPS, MEASURED_STEPS = 32, 80
 NO_SNAPSHOTS = "snapshot.every_steps=1000000"
-PRESETS = "default", "core"
+PRESETS = "default", "core", "watch"
 PAIRS = 5  # of launches without saves
 PAIR_SETTLING_S = 6.0  # a generation's first ten steps are timed
 PAIR_STEPS = 40
@@ -85,13 +85,19 @@ def running(
     turn: float | None = None,
     count_calls: bool = False,
 ) -> Iterator[Launch]:
-    """The job after its first step: under ftrain, or with ``dcp_every`` under torchrun."""
+    """The job after its first step: under ftrain, or with ``dcp_every`` under torchrun.
+
+    Under ``preset=watch`` it is torchrun's script, which has no Session.
+    """
     command = [*FTRAIN, "launch", f"--local-nodes={NODES}", "--spares=1", "--run-dir=run"]
     script = [JOB, f"--state-bytes={STATE_BYTES}", f"--step-s={STEP_S}"]
     if turn is not None:
         script += [f"--turn={turn}", f"--step-s={PAIR_STEP_S}", f"--collectives={COLLECTIVES}"]
     if count_calls:
         script.append("--count-calls")
+    if "preset=watch" in overrides:
+        command.remove("--spares=1")
+        script.append("--dcp-every=0")
     if dcp_every is not None:
         command = [*TORCHRUN, "--standalone", f"--nproc-per-node={NODES}", "--max-restarts=100"]
         script.append(f"--dcp-every={dcp_every}")

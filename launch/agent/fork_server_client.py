@@ -37,6 +37,7 @@ from ftrain.launch.worker.messages import (
     StoreRequest,
     StoreServed,
 )
+from ftrain.runtime.extensions.optional import modules_for
 
 _ANSWER_LEASES = 4  # to fork takes milliseconds; of a large process, or on a slow disk, seconds
 _UNWANTED_S = 1.0  # for an answer that nobody wants any more
@@ -48,6 +49,20 @@ _EXCLUDED_ADVICE = "For faster restarts, move it below the script's other import
 _LATE_ADVICE = (
     "For faster restarts, move the import and the variables that it needs to the top of the script"
 )
+
+
+def _preload_order(job: JobSpec) -> Preload:
+    launch = job.config.launch
+    # With a virtual local rank, an import in the server would see other GPUs than in a rank.
+    imports_max = _IMPORTS_MAX * (launch.preload_imports and not launch.virtual_local_rank)
+    return Preload(
+        job.argv,
+        job.module,
+        launch.preload,
+        imports_max,
+        adds_arguments=bool(launch.resume_args),
+        extensions=modules_for(job.config),
+    )
 
 
 class ForkServerClient:
@@ -82,12 +97,8 @@ class ForkServerClient:
         notify: Callable[..., None],
         on_hopeless: Callable[[str], None] = lambda why: None,
     ) -> None:
-        launch = job.config.launch
-        # With a virtual local rank, an import in the server would see other GPUs than in a rank.
-        imports_max = _IMPORTS_MAX * (launch.preload_imports and not launch.virtual_local_rank)
-        self._preload = Preload(
-            job.argv, job.module, launch.preload, imports_max, bool(launch.resume_args)
-        )
+        self._preload = _preload_order(job)
+        imports_max = self._preload.imports_max
         self._imports_max = imports_max  # lowered to exclude an unsafe import
         self._excluded_packages: set[str] = set()  # that the user has been told about
         self._importing: Preloading | None = None  # what the server is busy with

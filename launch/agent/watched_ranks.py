@@ -18,6 +18,7 @@ from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.rank_runner import RankRunner
 from ftrain.launch.agent.rank_spawner import RankSpawner
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
+from ftrain.launch.common.output.formatting import count_text
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED
 from ftrain.recovery.protocol.would_have import WatchCost
 
@@ -86,9 +87,16 @@ class WatchedRanks(RankRunner):
         self._loop.call_later(self._job.config.launch.stop_grace_s, self._kill_all, group)
 
     def _kill_all(self, group: RankGroup) -> None:
-        for rank in group.ranks:
-            if rank.alive:
-                self._reaper.kill(rank.pid)
+        alive = [rank for rank in group.ranks if rank.alive]
+        for rank in alive:
+            self._reaper.kill(rank.pid)
+        if alive:
+            grace_s = self._job.config.launch.stop_grace_s
+            text = (
+                f"node {self._node}: SIGKILL to {count_text(len(alive), 'rank')}, still running "
+                f"{grace_s:g} s after the first signal (launch.stop_grace_s)"
+            )
+            self._coordinator.notify("warning", text)
 
     def _warn_if_unprotected(self, group: RankGroup) -> None:
         """The first line has said that nothing is protected."""

@@ -61,6 +61,8 @@ _CAUSES = (
     *("restore", "loss", "cuda", "cuda_oom", "node", "other"),
 )
 _SOURCES = ("memory", "parity", "disk", "checkfree", "fleet", "fresh")
+# ftrain does not see what a watched job saves, and that job's hangs would count as goodput.
+_UNKNOWN_IF_WATCHED = ("copy_", "at_risk_", "lapse", "goodput_")
 
 
 class LoggedValues:
@@ -119,7 +121,8 @@ class JobSource:
         fleet = job.config.fleet
         group = {"group": str(fleet.group)} if fleet.coordinator else {}
         for name, labels, value in self._samples(job, now_s):
-            yield name, group | labels, value
+            if not (job.config.launch.watch and name.startswith(_UNKNOWN_IF_WATCHED)):
+                yield name, group | labels, value
 
     def close(self) -> None:
         """Close the logs."""
@@ -245,8 +248,7 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
     split = launch.time_split(now_s)
     yield "elapsed_seconds", {}, split.elapsed_s
     if launch.account.steps_known:
-        if not launch.account.watched:  # the split knows only hangs that a restart has ended
-            yield "goodput_seconds", {}, split.goodput_s
+        yield "goodput_seconds", {}, split.goodput_s
         yield "recomputed_steps_total", {}, launch.account.steps_recomputed
     for cause, seconds in split.lost_s.items():
         yield "lost_seconds", {"cause": cause}, seconds

@@ -164,7 +164,7 @@ class JobHistory:
         code = launches[-1].exit_code if launches else None
         self.state = "running" if alive else "no end recorded"
         if code is not None:
-            self.state = end_text(code)
+            self.state = end_text(code, signalled=launches[-1].signalled)
         self.launches = [
             self._launch(launch, following.account.began_s, live=False)
             if following

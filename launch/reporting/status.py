@@ -85,6 +85,7 @@ class PastStatus:
     own_checkpoints: bool = False  # the script has no Session, and only what it saves itself
     resumes_script: bool = False  # the launch had --resume-from
     new_run_stopped: bool = False  # it was begun with --new, and stopped by hand
+    signalled: bool = False  # it was only watched, and a signal has stopped it
 
 
 @dataclass(frozen=True, slots=True)
@@ -434,6 +435,7 @@ def _past(path: Path, exit_code: int | None, launch: LaunchSummary | None) -> Pa
         (launch.account.counted_step, launch.resumes_script) if launch else (0, False)
     )
     watched = launch is not None and launch.account.watched
+    signalled = launch is not None and launch.signalled
     saves_itself = watched or ((counted > 0 or resumes) and not step)
     if saves_itself and not damage and durable_step < 0:
         return PastStatus(
@@ -443,10 +445,13 @@ def _past(path: Path, exit_code: int | None, launch: LaunchSummary | None) -> Pa
             "",
             own_checkpoints=True,
             resumes_script=resumes,
+            signalled=signalled,
         )
     marked = marked_checkpoints(path, newer=True)
     stopped = durable_step >= 0 and is_stopped_by_hand(versions_folder(path))
-    return PastStatus(exit_code, step, durable_step, damage, marked, new_run_stopped=stopped)
+    return PastStatus(
+        exit_code, step, durable_step, damage, marked, new_run_stopped=stopped, signalled=signalled
+    )
 
 
 def marked_checkpoints(path: Path, *, newer: bool = False) -> tuple[str, ...]:
@@ -486,7 +491,7 @@ def _past_text(
     code = past.exit_code
     text = doubt or "killed before it recorded an exit code"
     if code is not None:
-        text = f"{end_text(code)} (exit code {code})"
+        text = f"{end_text(code, signalled=past.signalled)} (exit code {code})"
     if not past.recorded:
         return f"{text}; the first host's run directory has the steps and checkpoints"
     if past.own_checkpoints:

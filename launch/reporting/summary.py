@@ -318,6 +318,7 @@ class LaunchSummary:
     lost_nodes: tuple[int, ...] = ()  # now
     spares: SparesEvent | None = None  # the newest
     end_reason: str = ""
+    signalled: bool = False  # a watched job was stopped
     resumes_script: bool = False  # it has --resume-from
 
     @property
@@ -396,6 +397,7 @@ class LaunchSummary:
                 self.exit_code = event.data.exit_code
                 self.ended_s = self.ended_s or event.wall_s
                 self.end_reason = event.text
+                self.signalled = event.data.signalled
             case ResizeEvent():
                 self.sizes.append(event)
             case _:

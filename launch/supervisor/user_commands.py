@@ -35,6 +35,8 @@ _POLL_S_MAX = 5.0
 _STORE_POLL_S = 1.0
 _STORE_ANSWER_S = 30.0
 _NOT_JOINED = "stopped before the start; hosts that don't share this directory were not told"
+_STOPPING = "waiting for the job to save and stop"
+_SIGNALLING = "the ranks get SIGTERM. The job is only watched, so ftrain saves nothing"
 
 
 async def user_requests(directory: Path, hosts: int = 1) -> AsyncIterator[tuple[str, UserRequest]]:
@@ -142,7 +144,9 @@ class UserCommands:
             end = RecordedEnd(own_code, self._job.run_id, launch)
             await self._scheduled.record(end, problems.append)
         parts = [self.end_text.removeprefix("ftrain: ") or f"the job has ended with code {code}"]
-        succeeded = code in (0, EXIT_SAVED, EXIT_STOPPED) and not problems
+        # A watched job exits with 1 after a signal, as torchrun does.
+        is_stopped = self._job.config.launch.watch or code in (0, EXIT_SAVED, EXIT_STOPPED)
+        succeeded = is_stopped and not problems
         if succeeded and self._job.config.checkpoint.remote:
             upload, succeeded = await self._last_upload(wait=uploads_elsewhere)
             parts.append(upload)
@@ -168,7 +172,7 @@ class UserCommands:
             reply = Reply(run_dir, request_id)
             if request.action == "stop":
                 self._stops.append(reply)
-                reply.tell("waiting for the job to save and stop")
+                reply.tell(_SIGNALLING if job.config.launch.watch else _STOPPING)
             else:
                 self._saves[request_id] = reply
                 reply.tell("waiting for the coordinator")

@@ -14,6 +14,7 @@ from functools import partial
 
 from ftrain.comms.protocol.messages import JoinAnswer, NodeGone, StopRequest
 from ftrain.comms.transport.channel import Channel
+from ftrain.launch.common.coordination.leader_address import coordinates_here
 from ftrain.launch.common.output.notifications import Run, notification, post
 from ftrain.launch.common.processes.heartbeat import HeartbeatMonitor
 from ftrain.launch.common.run_files.user_requests import USER_STOP
@@ -81,6 +82,9 @@ class WatchingSupervisor(JobSupervisor):
         elif not any(agent.alive for agent in self._agents):
             self._processes.fail(f"{number.name}: nothing runs here")
         elif not self._stopping:
+            # The other hosts could not restart without this one's coordinator.
+            if self._job.election is None and coordinates_here(self._job):
+                self._send(StopRequest(number.name))
             self._forward(number, number.name)
         elif number == signal.SIGINT:
             self._console.line("ftrain: forced to stop", "warning")

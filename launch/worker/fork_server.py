@@ -67,7 +67,6 @@ from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
 from ftrain.runtime.base.patching.switches import disable
-from ftrain.runtime.extensions import optional
 
 _AGENT_GONE = 3  # exit code of a copy
 _LATE_IMPORTS = 4  # exit code of a copy
@@ -95,9 +94,6 @@ PRELOADED = (
     "multiprocessing.queues",
     "multiprocessing.synchronize",
     "ftrain.runtime.session",
-    *optional.feature_modules(),
-    optional.REPLICA_GROUPS,
-    optional.PIPELINES,
     "ftrain.runtime.extensions.fast_restart.compiler.caches",
     "ftrain.runtime.step.monitor.main_thread",
     "ftrain.runtime.extensions.own_checkpoints.saves",
@@ -205,7 +201,8 @@ class ForkServer:
             sys.path.insert(0, os.path.dirname(os.path.realpath(order.argv[0])))
             self._script = ScriptCache(order.argv[0])
         gc.disable()  # it would look at all modules again and again: a quarter of the time
-        problems = import_all(PRELOADED, required=False) + import_all(order.modules, required=True)
+        problems = import_all((*PRELOADED, *order.extensions), required=False)
+        problems += import_all(order.modules, required=True)
         if not order.module:
             directory = sys.path.pop(0)
             if problems and (hiding := _hiding(directory)):

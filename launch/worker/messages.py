@@ -21,6 +21,7 @@ class Preload:
     modules: tuple[str, ...]  # imported once, on top of torch
     imports_max: int = 0  # how many of the script's own import statements may be preloaded
     adds_arguments: bool = False  # a rank may get more than ``argv``
+    extensions: tuple[str, ...] = ()  # ftrain's modules that only this job's settings need
 
 
 @dataclass(frozen=True, slots=True)

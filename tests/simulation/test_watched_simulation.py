@@ -25,6 +25,7 @@ LEASE = 12
 TRAINING_TICKS = 250
 FAULTS_END = 400
 FAULTS = ("crash", "full disk", "cut", "freeze", "delay", "replay", "closed", "rank", "agent")
+FAULTS += ("signal", "signal")  # it has fewer targets
 
 
 class Node:
@@ -37,6 +38,7 @@ class Node:
         self.exited = False
         self.frozen_until = 0
         self.port = 0
+        self.exits_at = None  # after a signal
 
 
 class World:
@@ -73,7 +75,9 @@ class World:
             self.tick_coordinator()
             self.tick_ranks()
             for number, node in enumerate(self.nodes):
-                if self.is_awake(node):
+                if node.exits_at == self.now:
+                    self.lose_agent(number)
+                elif self.is_awake(node):
                     node.machine.tick()
                     self.pump_node(number)
         return self
@@ -100,14 +104,26 @@ class World:
         elif fault == "rank" and self.has_deaths and node.has_ranks:
             self.fail(node)
         elif fault == "agent" and self.has_deaths and node.has_ranks:
-            self.broken.setdefault(node.epoch, self.now)
-            incarnation = node.machine.report.incarnation
-            self.gone.append(NodeGone(number, incarnation, "SIGKILL"))
-            self.nodes[number] = Node(number, incarnation + 1)
-            self.nodes[number].exited = not self.max_restarts
+            self.lose_agent(number)
+        elif fault == "signal" and self.may_signal(node):
+            node.machine.signal("SIGTERM")
+            self.fail(node)
+            node.exits_at = self.now + self.rng.randint(1, 3 * LEASE)
         else:
             return
         self.delivered[fault] += 1
+
+    def may_signal(self, node):
+        """Node 0 never gets one, so the job as a whole is not stopped."""
+        return self.has_deaths and node.has_ranks and node is not self.nodes[0]
+
+    def lose_agent(self, number):
+        node = self.nodes[number]
+        self.broken.setdefault(node.epoch, self.now)
+        incarnation = node.machine.report.incarnation
+        self.gone.append(NodeGone(number, incarnation, "its agent has ended"))
+        self.nodes[number] = Node(number, incarnation + 1)
+        self.nodes[number].exited = not self.max_restarts
 
     def fail(self, node):
         self.broken.setdefault(node.epoch, self.now)
@@ -207,7 +223,7 @@ def check(world):
     assert world.exit_code == (0 if has_finished else 1)
     if not world.is_full:  # else a new coordinator can't know of earlier restarts
         assert len(world.started) <= world.max_restarts + 1
-        assert has_finished or len(world.broken) == world.max_restarts + 1
+        assert has_finished or len(world.broken) == world.max_restarts + 1, "a restart was left"
 
 
 @pytest.mark.parametrize("first", [0, 200, 1600])
@@ -225,6 +241,15 @@ def test_only_a_death_ends_the_ranks_and_the_job_ends_as_they_do(first):
         causes.update((one["cause"], one["went_on"]) for one in world.announced)
     assert min(delivered[fault] for fault in FAULTS) >= 40, delivered
     assert causes.keys() == {("silent_node", False), ("silent_node", True), ("failure", False)}
+
+
+class StopsAtAnySignal(WatchedMembership):
+    _hear_signals = Membership._hear_signals
+
+
+def test_a_machine_that_stops_all_nodes_for_the_signal_of_one_is_caught():
+    with pytest.raises(AssertionError, match="a restart was left"):
+        list(map(check, (World(seed, StopsAtAnySignal).run() for seed in range(200))))
 
 
 class ObeysLeases(WatchedMembership):

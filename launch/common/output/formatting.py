@@ -72,9 +72,9 @@ def print_table(rows: Sequence[Sequence[str]]) -> None:
     print(table_text(rows))
 
 
-def end_text(exit_code: int) -> str:
-    """What a launch's exit code means."""
-    return _ENDS.get(exit_code, "ended")
+def end_text(exit_code: int, *, signalled: bool = False) -> str:
+    """What a launch's exit code means.  After a signal, a watched job's 1 is no failure."""
+    return "stopped by a signal" if signalled else _ENDS.get(exit_code, "ended")
 
 
 @contextmanager

@@ -235,6 +235,7 @@ class EndData(Struct, frozen=True, omit_defaults=True):
     exit_code: int
     saved_step: int | None = None
     by_user: bool = False
+    signalled: bool = False  # a watched job was stopped, and exits with 1 as torchrun does
     repeats: bool = False
 
 

@@ -105,6 +105,8 @@ class LaunchEnd(JobFeature):
             # Batch scripts take the code from the event log, and requeue after 75.
             last.data["exit_code"] = EXIT_STOPPED if code == EXIT_SAVED else code
             last.data["by_user"] = True
+        if code and hard.stop_cause and job.spec.config.launch.watch:
+            last.data["signalled"] = True
         if failure_repeats(hard, job.spec.config.launch.max_restarts):
             last.data["repeats"] = True
         await job.log.announce_last(last, job.log.files)

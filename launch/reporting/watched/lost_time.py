@@ -57,11 +57,11 @@ def lost_time(
         lost.unknown_waits += unknown_waits
         lost.slow_s += log.summary.account.diagnosis.lost_s
         within += _restarts_within(log, lost)
-        # Ctrl-C ends a trial with the same records as a preemption, which a new launch follows.
-        was_signalled = log.summary.exit_code is not None and log.open_incident_s is None
-        is_failure = log.has_failed and (following is not None or not was_signalled)
-        lost.failures += is_failure and bool(log.summary.account.running_s)
-        if log.has_failed and following is not None:
+        # No restart avoids a time limit or Ctrl-C.  But a job that hangs is ended by a signal too.
+        is_stuck = any(one.outcome is Outcome.ENDED for one in own)
+        has_failed = log.has_failed and (is_stuck or not log.summary.signalled)
+        lost.failures += has_failed and bool(log.summary.account.running_s)
+        if has_failed and following is not None:
             between += _restart_between(log, following, lost)
     hangs = _merged(hangs)
     lost.hangs = len(hangs)

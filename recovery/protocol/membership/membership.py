@@ -388,9 +388,12 @@ class Membership:
             return
         self._resets.hear(report)
         self._checkpoints.hear(report)
+        self._hear_signals(report)
+        self._memory.hear(self._phase, report)
+
+    def _hear_signals(self, report: NodeReport) -> None:
         if signals := self._nodes.drains.stop_signals(report):
             self._apply(AskStop(f"{signals[0]} at node {report.node}"))
-        self._memory.hear(self._phase, report)
 
     def formed(self, epoch: int, formation: Formation | Obstacle) -> None:
         """Answer to :class:`Form`.  It is dropped if a failure has overtaken it."""

@@ -3,6 +3,7 @@
 It forms generations as :class:`Membership` does, but it asks none of the rules that end one.  As
 under torchrun, ranks are stopped only after one of them or an agent has died, and they start again
 at most ``max_restarts`` times in all.  Whatever else would end a generation is only announced.
+A node that gets a signal leaves as a dead one does.  The whole job stops only if no other is left.
 
 Nothing here depends on stored state, since the disk may be full.  A coordinator that finds ranks of
 a generation which it does not know *adopts* that generation from the nodes' reports.
@@ -18,6 +19,7 @@ from typing import Any
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
+    NodeGone,
     NodeReport,
     NodeState,
     Order,
@@ -26,7 +28,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.ready import Ready
 from ftrain.comms.protocol.waits import Wait
-from ftrain.recovery.protocol.membership.decisions import Stay
+from ftrain.recovery.protocol.membership.decisions import AskStop, Stay
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.records import EXIT_FAILED, MembershipHard, begin_incident
 from ftrain.recovery.protocol.membership.roster import AT_REST, Trouble, name_nodes, places_of
@@ -104,6 +106,17 @@ class WatchedMembership(Membership):
         super()._enter(event, reason)
         self._waiting_since = self._ticks
 
+    def _hear_signals(self, report: NodeReport) -> None:
+        """The node's agent passes a signal on to its ranks, and exits after them."""
+        if report.signals and len(self._signalled_members()) == len(self.members):
+            self._stop_after_signal(report)
+
+    def _signalled_members(self) -> list[NodeReport]:
+        return [report for report in self._nodes.roster.reports(self.members) if report.signals]
+
+    def _stop_after_signal(self, report: NodeReport) -> None:
+        self._apply(AskStop(f"{report.signals[0]} at node {report.node}"))
+
     # ------------------------------------------------------------------ while there are ranks
 
     def _recovering(self) -> None:
@@ -132,6 +145,9 @@ class WatchedMembership(Membership):
             self._waiting_since = self._ticks
             return
         silent = self._silent_members()
+        # A script may exit with 0 after a signal, although it has not finished.
+        if signalled := self._signalled_members():
+            self._stop_after_signal(signalled[0])
         if self.hard.stop_cause:
             self._end(EXIT_FAILED, self._stop_text())
         elif not silent:
@@ -143,9 +159,11 @@ class WatchedMembership(Membership):
         """What would end the job under torchrun.  A silent node is added, since it may be why."""
         trouble = self._nodes.trouble(started=False)
         roster = self._nodes.roster
-        if trouble.failures or any(map(roster.has_died, self._nodes.places)):
-            return trouble
-        return Trouble()
+        if not (trouble.failures or any(map(roster.has_died, self._nodes.places))):
+            return Trouble()
+        signalled = self._signalled_members()
+        causes = tuple((report.node, f"was lost: {report.signals[0]}") for report in signalled)
+        return trouble.joined(Trouble(nodes=causes))
 
     def _break(self, trouble: Trouble) -> None:
         nodes = self._nodes
@@ -189,6 +207,10 @@ class WatchedMembership(Membership):
         elif self._ticks - self._waiting_since > self._join_ticks:
             self._end(EXIT_FAILED, f"launch.join_timeout_s has passed while {self.reason}")
         else:
+            for report in self._nodes.roster.present():
+                if report.signals:
+                    cause = report.signals[0]
+                    self._nodes.hear_gone(NodeGone(report.node, report.incarnation, cause))
             super()._gathering()
 
     def _forming(self) -> None:

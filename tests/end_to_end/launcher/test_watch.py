@@ -208,10 +208,12 @@ def test_a_hung_session_is_named_and_left_until_a_signal_comes(tmp_path, kind):
         if kind == "gil_hang":
             first = pids(tmp_path)
             assert all(pid in launch.processes() for pid in first)
+            os.kill(first[1], signal.SIGSTOP)  # so that it can't handle the signal
             launch.popen.send_signal(signal.SIGTERM)
         # gloo raises an error when the collectives' sizes differ.
         assert launch.wait() == 1
     assert len(launch.events("formation")) == 1
+    assert kind != "gil_hang" or "still running 3 s after the first signal" in launch.shown
 
 
 @pytest.mark.parametrize("kind", NUMBERS)
@@ -249,9 +251,30 @@ def test_a_stop_reaches_the_ranks_without_a_coordinator(tmp_path, how):
         if how == "signal":
             launch.popen.send_signal(signal.SIGTERM)
         else:
-            ftrain(tmp_path, "stop", "run")
+            assert ftrain(tmp_path, "stop", "run").returncode == 0
         assert launch.wait() == 1
     assert len(list(tmp_path.glob("terminated-*"))) == 2
+
+
+@pytest.mark.parametrize("signalled", [0, 1])
+def test_a_signal_to_one_host_ends_an_elastic_job_only_if_it_has_the_coordinator(
+    tmp_path, signalled
+):
+    (tmp_path / "hold").touch()
+    tokens = ["--nnodes=1:2", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--max-restarts=1"]
+    tokens += ["launch.last_call_s=20"]
+    with ExitStack() as stack:
+        launches = (watched(tmp_path, *tokens, f"--node-rank={node}") for node in range(2))
+        hosts = list(map(stack.enter_context, launches))
+        await_training(hosts[0])
+        hosts[signalled].popen.send_signal(signal.SIGTERM)
+        assert hosts[signalled].wait() == 1
+        (tmp_path / "hold").unlink()
+        assert hosts[1 - signalled].wait() == 1 - signalled
+    sizes = [len(one["formation"]["places"]) for one in hosts[0].events("formation")]
+    assert sizes == [[2], [2, 1]][signalled]
+    status = ftrain(tmp_path, "status", "run").stdout
+    assert ["stopped by a signal", "node 1 was lost: SIGTERM"][signalled] in status
 
 
 @pytest.mark.waits

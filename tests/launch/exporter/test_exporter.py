@@ -16,7 +16,9 @@ import pytest
 import yaml
 from prometheus_server import MONITORING, get, promtool
 
+from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.monitoring.events import EventLog
+from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.run_files import events
 from ftrain.launch.exporter.catalog import HELP, PREFIX
 from ftrain.launch.exporter.collector import (
@@ -25,7 +27,6 @@ from ftrain.launch.exporter.collector import (
     JobSource,
     LoggedValues,
     RunCollector,
-    _launch_samples,
 )
 from ftrain.launch.exporter.server import CONNECTIONS_MAX, MetricsServer
 from ftrain.launch.reporting.follow import LogFollower
@@ -57,11 +58,18 @@ def test_time_is_split_during_and_after_an_incident():
 
 
 @pytest.mark.parametrize("watch", [False, True])
-def test_a_watched_job_has_no_goodput_since_its_hangs_would_count_as_training(watch):
-    launch = RunSummary.of([events.LaunchEvent(launch="a", wall_s=100, watch=watch)]).latest
-    names = {name for name, _, _ in _launch_samples(launch, 200)}
+def test_a_watched_job_has_no_goodput_and_no_steps_at_risk(tmp_path, watch):
+    config = resolve(["preset=watch"] * watch)
+    names = {"run_id": "run", "secret": "00", "script_digest": "", "coordinator": "127.0.0.1:1"}
+    script = {"argv": ("train.py",), "module": False}
+    write_job(JobSpec(run_dir=str(tmp_path), config=config, front_pid=0, **names, **script))
+    with closing(EventLog(tmp_path / "events.jsonl", 4096)) as log:
+        log.write("launch", launch="a", watch=watch)
+    with closing(JobSource(tmp_path / "job.json", 0)) as source:
+        names = {name for name, _, _ in source.samples(time.time())}
     assert "elapsed_seconds" in names
-    assert ("goodput_seconds" in names) != watch
+    unknown = {"goodput_seconds", "copy_age_seconds", "lapse_at_risk_steps"}
+    assert names & unknown == (set() if watch else unknown)
 
 
 @pytest.mark.parametrize("every", [1, 7, 20])

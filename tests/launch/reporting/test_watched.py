@@ -198,6 +198,20 @@ def test_restarts_between_launches_follow_failures_only(run):
     assert "watched: 6 of 7 launches" in run.report()
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_signal_is_a_failure_only_if_it_ends_a_hang(run, hangs):
+    if hangs:
+        run.would_have(33, hang())
+    run.end(100, 1, signalled=True)
+    assert "stopped by a signal (exit code 1)" in status_text(
+        read_status(run.path), single_job=True
+    )
+    run.launch(145)
+    run.end(200)
+    lost = run.lost()
+    assert (lost["failures"], lost["queue_s"]) == ((1, 45) if hangs else (0, 0))
+
+
 def test_a_later_cost_replaces_the_earlier_and_the_highest_node_counts(run):
     assert "cost of watching: not known" in run.lines()
     cost(run, 20, watched_s=10, steps=0, start_s=0.5, hooks_s=0, agent_cpu_s=1)
@@ -216,7 +230,7 @@ def test_a_later_cost_replaces_the_earlier_and_the_highest_node_counts(run):
         (10, 100, 0, "too little evidence yet"),
         (None, 100, 1, "too little evidence yet"),
         (10, 90_000, 0, "only as a precaution"),
-        (10, 100, 1, "too little evidence yet"),  # Ctrl-C
+        (10, 100, 1, "yes"),
         (10, 100, None, "yes"),
     ],
 )

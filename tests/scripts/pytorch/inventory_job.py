@@ -79,6 +79,7 @@ def train(device, loops):
             if not left.item():
                 break
     inspect("end")
+    dist.barrier()  # a rank that exits closes sockets of the other
 
 
 class Exit:

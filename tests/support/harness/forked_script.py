@@ -21,12 +21,16 @@ import pytest
 from launch_checks import check_features
 
 from ftrain.launch.worker.fork_server import PRELOADED
+from ftrain.runtime.extensions import optional
 
 FORKED = multiprocessing.get_context("forkserver")
 # With what ZeRO imports when an engine is created, which takes each rank two seconds.
 DEEPSPEED = ("deepspeed", "deepspeed.runtime.zero.muon.muon_optimizer", "deepspeed_operators")
 _ALSO = (
     "pytest",
+    *optional.feature_modules(),
+    optional.REPLICA_GROUPS,
+    optional.PIPELINES,
     "ftrain.launch.worker.fork_server",
     "ftrain.comms.fleet.collectives",
     "ftrain.runtime.dcp",
