@@ -5,6 +5,7 @@
 Each LOOP is ``plain`` or ``session``. Without ``session``, the script does not import ftrain.
 """
 
+import gc
 import json
 import os
 import sys
@@ -19,6 +20,7 @@ RANK = os.environ["RANK"]
 
 def record(point, objects, state):
     inventory = process_inventory.take(objects)
+    gc.collect()  # its garbage refers to the loop's iterator, which would hide a `break`
     inventory["state"] |= state
     row = {
         "point": point,
