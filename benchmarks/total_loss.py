@@ -67,6 +67,8 @@ NO_SNAPSHOTS = "snapshot.every_steps=1000000"
 PRESETS = "default", "core", "watch"
 PAIRS = 5  # of launches without saves
 PAIR_SETTLING_S = 6.0  # a generation's first ten steps are timed
+# Without a Session, the first 100 steps also look for the script's own resume.
+WATCH_SETTLING_STEPS = 110
 PAIR_STEPS = 40
 # This is no multiple of the launcher's periods, so that its work hits any part of a step.  A step
 # that overran its half would delay the other job's, and ftrain would time the steps as slow ones.
@@ -108,6 +110,8 @@ def running(
             (state / FAILURE_HISTORY.name).write_bytes(msgspec.json.encode(history))
         with launched([*command, *overrides, *script], Path(folder), environment) as launch:
             launch.wait_for(bool, 300)
+            if "preset=watch" in overrides:
+                time.sleep(WATCH_SETTLING_STEPS * PAIR_STEP_S)
             yield launch
 
 
@@ -175,10 +179,11 @@ def measure_pair(turn: float, *overrides: str) -> Record:
 def step_calls(*overrides: str, dcp_every: int | None = None) -> float:
     """The training thread's calls of Python and C functions in a step with one collective."""
     with running(*overrides, dcp_every=dcp_every, turn=0.0, count_calls=True) as launch:
+        first = launch.records()[-1]["step"] + 2 * BLOCK_STEPS  # a launch's first block is timed
         records = launch.wait_for(
-            lambda found: any(one["step"] > 3 * BLOCK_STEPS for one in found), 300
+            lambda found: any(one["step"] > first + 2 * BLOCK_STEPS for one in found), 300
         )
-    steps = [one for one in records if one["step"] > 2 * BLOCK_STEPS]  # the first block is timed
+    steps = [one for one in records if one["step"] > first]
     return median(one["calls"] for one in steps if one["collectives"] == 1)
 
 

@@ -383,6 +383,16 @@ def arm(
     page[Word.FAULT_KIND] = kind  # last: the rank looks at this word first
 
 
+def has_fault(page: TelemetryPage) -> bool:
+    """Whether a fault is armed, or one that lasts has begun.  If not, no poll does anything."""
+    return bool(
+        page[Word.FAULT_KIND]
+        or page[Word.BAD_NODE_UNTIL_NS]
+        or page[Word.SLOW_STEP_UNTIL_NS]
+        or page[Word.SLOW_LOADER_UNTIL_NS]
+    )
+
+
 def poll_fault(page: TelemetryPage, step: int, phase: Phase) -> FaultKind | None:
     """Commit the armed fault if it is due in ``step`` (completed steps) and ``phase``.
 

@@ -26,7 +26,13 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
 from ftrain.comms.protocol.messages import ScriptStart
-from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault, poll_loader_fault
+from ftrain.recovery.injection.faults import (
+    NEED_SESSION,
+    FaultKind,
+    has_fault,
+    poll_fault,
+    poll_loader_fault,
+)
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.base.patching.catalog import STEP_COUNTER
 from ftrain.runtime.base.patching.switches import contained, guarded
@@ -57,11 +63,12 @@ def start_counting(
     version = context.formation.restore.version
     if version is not None and not context.formation.restarts:
         _call_at_first_update(partial(on_first_update, version.step))
+    holds = HoldReader(context, rank) if context.step_holds else None
     if context.config.launch.watch:
-        _counter = _WatchingCounter(TelemetryPage(context.telemetry_fd), HoldReader(context, rank))
+        _counter = _WatchingCounter(TelemetryPage(context.telemetry_fd), holds)
     elif not has_known_session(context):
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
-        _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
+        _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, holds)
         _counter.on_training, _counter.were_loaded = on_training, were_loaded
         _counter.follows_training = context.formation.script_steps > 0
     return _counter
@@ -191,18 +198,20 @@ class StepCounter:
             self._follow_set_up(optimizer)
         if self._holds is not None:
             self._holds.wait(self.page)
-        if self._polled != self._taken and not self._is_dummy:  # a slowdown waits once in a step
+        begins_step = self._polled != self._taken and not self._is_dummy
+        if begins_step:
             self._polled = self._taken
-            if self.page[Word.FAULT_KIND] or self.page[Word.SLOW_LOADER_UNTIL_NS]:
-                poll_loader_fault(self.page, self.step)
+        if not has_fault(self.page):
+            return
+        if begins_step:  # a slowdown waits once in a step
+            poll_loader_fault(self.page, self.step)
             self._inject_fault(Phase.STEP)
         self._inject_fault(Phase.OPTIMIZER)
 
     def _only_creates_state(self, optimizer: Optimizer) -> bool:
         """Whether it is a zero-gradient step that creates state, as in DCP's loads and saves."""
-        rates = (group.get("lr") for group in optimizer.param_groups)
         is_first = not self._has_updated and _turn(optimizer) not in self._marks
-        if not (is_first or all(isinstance(one, float) and one == 0 for one in rates)):
+        if not is_first and _may_have_a_rate(optimizer):
             return False
         gradients = [] if first_state(optimizer) else _gradients(optimizer)
         return bool(gradients) and not any(map(is_nonzero, gradients))
@@ -245,7 +254,8 @@ class StepCounter:
         if self._stepped and turn not in self._stepped:
             self._stepped.add(turn)
             return
-        self._inject_fault(Phase.BOUNDARY)
+        if self.page[Word.FAULT_KIND]:
+            self._inject_fault(Phase.BOUNDARY)
         self.step += 1
         self._history.add(self.step, optimizer)
         self._publish(time.monotonic_ns())
@@ -283,7 +293,7 @@ class StepCounter:
 class _WatchingCounter(StepCounter):
     """Measures its own cost.  It hashes no weights, so that no step waits for a file system."""
 
-    def __init__(self, page: TelemetryPage, holds: HoldReader) -> None:
+    def __init__(self, page: TelemetryPage, holds: HoldReader | None) -> None:
         super().__init__(page, None, holds)
         self._words = page.words
 
@@ -302,8 +312,19 @@ class _WatchingCounter(StepCounter):
 
 def _turn(optimizer: Optimizer) -> tuple[int, int]:
     """What a call of ``step()`` updates.  ZeRO calls it once for each of its partitions."""
-    first = next((p for group in optimizer.param_groups for p in group["params"]), None)
-    return id(optimizer), id(first)
+    for group in optimizer.param_groups:
+        for first in group["params"]:
+            return id(optimizer), id(first)
+    return id(optimizer), id(None)
+
+
+def _may_have_a_rate(optimizer: Optimizer) -> bool:
+    """False if all learning rates are 0.  A tensor is not read, since it may be on a GPU."""
+    for group in optimizer.param_groups:
+        rate = group.get("lr")
+        if not isinstance(rate, float) or rate != 0:
+            return True
+    return False
 
 
 def _gradients(optimizer: Optimizer) -> list[torch.Tensor]:
