@@ -62,10 +62,11 @@ def train(training: Training, step: int, records: TextIO) -> None:
 
 def python_threads_cpu_s() -> Counter[int]:
     """The CPU time of each thread that can hold the GIL, and so can delay the training thread."""
-    found = Counter({0: time.thread_time()})  # after a fork, its `native_id` may be the parent's
-    for thread in set(threading.enumerate()) - {threading.current_thread()}:
-        with contextlib.suppress(OSError, TypeError):  # it has ended, or not begun
-            found[thread.native_id] = time.clock_gettime(~thread.native_id << 3 | 6)
+    found = Counter({0: time.thread_time()})
+    # `threading` does not list all of ftrain's threads.
+    for ident in sys._current_frames().keys() - {threading.get_ident()}:
+        with contextlib.suppress(OSError):  # it has ended
+            found[ident] = time.clock_gettime(time.pthread_getcpuclockid(ident))
     return found
 
 

@@ -10,6 +10,7 @@ from ftrain.comms.errors import ConfigError
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.parser.session_config import configured
 from ftrain.launch.supervisor.options import parse_launch
+from ftrain.runtime.extensions.experiment.messages import new_run
 
 
 def load(*words):
@@ -45,3 +46,8 @@ def test_a_session_keeps_its_own_checkpoint_settings_and_gets_the_launchers_dete
     config = configured(environment, own, warnings.append).config
     assert (config.checkpoint.keep_last, config.detection.hang_s) == (4, 77)
     assert warnings == ["Session(config=) sets detection.hang_s: no effect under preset=watch"]
+
+
+def test_a_watched_session_advises_the_launchers_flag_for_a_new_run():
+    environment = replace(rank_environment({}), watcher=SimpleNamespace(config=load()))
+    assert new_run(environment) == "add --new"

@@ -24,14 +24,14 @@ _KEYS = {"--new": "launch.run=new", "--continue": "launch.run=continue"}
 
 def _adding(environment: RankEnvironment, *options: str) -> str:
     """How to give these options."""
-    if environment.context is None:
+    if environment.monitor is None:
         return f"add {' and '.join(_KEYS.get(one, one) for one in options)} to config="
     return f"add {' '.join(options)}"
 
 
 def _command(environment: RankEnvironment, *options: str) -> str:
     """This launch's command with these options, or else how to give them."""
-    context = environment.context
+    context = environment.monitor
     typed = context.command.with_options(" ".join(options)) if context else ""
     return f"run `{typed}`" if typed else _adding(environment, *options)
 
@@ -61,7 +61,7 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
     if facts.has_no_step_for_edit:
         go_on = f"To train on, raise the limit. To get that run's state all the same, {named}"
     if facts.other_meaning:
-        unchecked = _command(environment, f"'{_UNCHECKED}'" if environment.context else _UNCHECKED)
+        unchecked = _command(environment, f"'{_UNCHECKED}'" if environment.monitor else _UNCHECKED)
         go_on = f"To continue that run, undo the edit, or else {unchecked}"
     return (
         f"{record.name} in {environment.run_dir} has trained something else: {facts.changes}. This "
@@ -106,7 +106,7 @@ def why_new(facts: Facts, reason: str) -> str:
 def left_behind(environment: RankEnvironment, record: Record, step: int) -> str:
     """The run of ``record`` is not continued.  It has trained up to its own ``step``."""
     option = f"launch.run={record.number}"
-    typed = record.command.with_options(option) if environment.context else ""
+    typed = record.command.with_options(option) if environment.monitor else ""
     how = f"run `{typed}`" if typed else _adding(environment, option)
     name = record.name[0].upper() + record.name[1:]
     state = f"unfinished at step {step}"
