@@ -164,7 +164,8 @@ def test_an_effect_has_one_handler(job):
 def test_every_feature_is_listed_once_and_misspells_no_hook():
     package = base.__name__.rpartition(".")[0]
     defined = [one for one in JobFeature.__subclasses__() if one.__module__.startswith(package)]
-    assert sorted(standard.FEATURES, key=str) == sorted(defined, key=str)
+    assert sorted((*standard.FEATURES, standard.Watching), key=str) == sorted(defined, key=str)
+    assert len(set(standard.WATCH_FEATURES)) == len(standard.WATCH_FEATURES)
     hooks = {name for one in defined for name in vars(one) if name.startswith(("on_", "before_"))}
     hooks |= {name for one in defined for name in vars(one) if name.startswith(("after_", "amend"))}
     assert hooks <= set(vars(JobFeature))

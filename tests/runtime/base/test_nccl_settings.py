@@ -54,7 +54,7 @@ def test_only_nccl_between_hosts_retries(monkeypatch):
         monkeypatch.setenv(f"NCCL_IB_{name}", value)
     places = [NodePlace(node, 1, 2 * node, 2, host, "") for node, host in enumerate("aab")]
     formation = SimpleNamespace(places=places)
-    retries = NcclRetries(SimpleNamespace(context=SimpleNamespace(formation=formation)))
+    retries = NcclRetries(SimpleNamespace(monitor=SimpleNamespace(formation=formation)))
     assert [retries.of_group(name, [1, 4]) for name in ("nccl", "nccl2", "gloo")] == [60, 60, 0]
     assert retries.of_group("nccl", [0, 1, 2, 3]) == 0
 

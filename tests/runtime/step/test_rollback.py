@@ -28,7 +28,11 @@ def launched(tmp_path, monkeypatch):
         formation = SimpleNamespace(snapshots=True, launch="", draining=False, warm_up=False)
         context = SimpleNamespace(smp_socket="there", step_holds=False, formation=formation)
         generation.environment = SimpleNamespace(
-            context=context, config=generation.environment.config, rank=0, local_world_size=1
+            context=context,
+            monitor=context,
+            config=generation.environment.config,
+            rank=0,
+            local_world_size=1,
         )
         return session, optimizer
 
