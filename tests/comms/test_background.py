@@ -81,7 +81,9 @@ def test_nothing_ever_leaves_after_a_failed_persist() -> None:
 def test_events_wait_in_memory_up_to_a_limit(tmp_path: Path) -> None:
     queue, disk = FileQueue("test", bytes_max=1000), threading.Event()
     queue.submit(disk.wait)
-    log = EventLog(tmp_path / "events", 1 << 20, queue=queue)
+    # A real clock's digits vary, and a shorter event would fit after a longer one was refused.
+    clock = Mock(**{"wall_s.return_value": 1.5, "monotonic_ns.return_value": 5})
+    log = EventLog(tmp_path / "events", 1 << 20, clock, queue=queue)
     for number in range(100):
         log.write("count", number=number)
     assert not (tmp_path / "events").exists()
