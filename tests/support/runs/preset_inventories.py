@@ -17,7 +17,7 @@ JOB = SCRIPTS / "pytorch/inventory_job.py"
 RANKS = 2
 TIMEOUT_S = 280
 COLD_START = {"WARM_START_PATH": ""}  # a warm image has imports and state of its own
-HARNESS_VARIABLES = {MARK, COUNTER, "PYTEST_CURRENT_TEST"}
+HARNESS_VARIABLES = {MARK, COUNTER, "PYTEST_CURRENT_TEST", "EMULATED_GPU_STATE"}
 # torch registers these when the fork server imports torch.distributed.pipelining.
 PRELOADED_KERNELS = "pippy/"
 
