@@ -108,7 +108,10 @@ def verdicts_for(incident, formations, update_steps):
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     if before and {size for *_, size in before} != {size for *_, size in after}:
         took_a_step = restore["version"] and "no step was left" not in incident["check_reason"]
-        return {"changed", *["unchecked"] * interrupted} if took_a_step else {"unchecked"}
+        if not took_a_step:
+            return {"unchecked"}
+        repeated = _repeats_a_resized_step(incident, formations)
+        return {"changed", *["unchecked"] * interrupted, *["exact"] * repeated}
     # The newest update's fingerprint may have been lost with the ranks.
     comparable = before & after and _comparable_steps(incident, formations) > update_steps
     if comparable:  # the ranks may have no fingerprints from before their own first step
@@ -116,6 +119,14 @@ def verdicts_for(incident, formations, update_steps):
     if comparable and not restore["unchecked"] and not interrupted:
         return {"exact"}
     return {"exact", "unchecked"}
+
+
+def _repeats_a_resized_step(incident, formations):
+    """Whether an interrupted restart of the incident has already trained with the new ranks."""
+    after = _ranks(formations.get(incident["new_epoch"]))
+    between = range(incident["epoch"] + 1, incident["new_epoch"])
+    had_ranks = any(after & _ranks(formations.get(epoch)) for epoch in between)
+    return had_ranks and incident["steps_recomputed"] > 0
 
 
 def _comparable_steps(incident, formations):
