@@ -84,7 +84,8 @@ class SpotHosts(ExitStack):
             host.wait()
             assert host.gone_after(30)
             assert not list(host.run_dir.rglob("*.seg"))
-            shutil.rmtree(host.run_dir)
+            # In one step, because a waiting `ftrain save` keeps rewriting its request there.
+            host.run_dir.rename(host.run_dir.with_name("lost"))
 
     def formation(self, host):
         return host.events("formation")[-1]["formation"]
