@@ -23,8 +23,10 @@ from ftrain.runtime.step.status import Stage
 
 # The objects in torchtitan's checkpoints that the Session gets in another form.
 _OWN_STATES = frozenset({"model", "optimizer", "lr_scheduler", "train_state", "dataloader", "ema"})
-# Buffers of expert routers.  Each update either zeroes or ignores them, so they need no saving.
-_STEP_COUNTS = ("tokens_per_expert_E", "required_bias_histogram_EB", "_cumulative_expert_counts_E")
+# Buffers of expert routers that need no saving, although the first steps can't show it.  If the
+# expert bias is frozen or absent, they grow and nothing reads them.  Otherwise each update zeroes
+# them, but the histogram is too large to compare whole.
+_ROUTER_COUNTS = ("tokens_per_expert_E", "required_bias_histogram_EB")
 
 
 class TitanAdapter:
@@ -88,7 +90,7 @@ class TitanAdapter:
             **further,
         )
         modules = (module for part in parts for module in part.modules())
-        KEPT.names.update((id(module), name) for module in modules for name in _STEP_COUNTS)
+        KEPT.names.update((id(module), name) for module in modules for name in _ROUTER_COUNTS)
         KEPT.names.add((id(engine), "loss"))  # each step sets it before it reads it
         self._lifecycle = lifecycle = driven(session)
         # A step ends early only if the data runs out, and the default loader repeats its data.

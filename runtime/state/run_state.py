@@ -83,6 +83,7 @@ class RunState:
         left: how the script leaves its loop at this boundary (``step/loop_marks.py``).
         unsaved_optimizer: a phrase that names the first unregistered optimizer that has stepped.
         unsaved_names: the names of values that carry over between steps, but are in no snapshot.
+        reset_names: the names of unsaved values that each step changes and then resets.
         described: the result of the newest full :meth:`describe`, until the state changes.
     """
 
@@ -129,6 +130,7 @@ class RunState:
         self.long_work = LongWork()
         self.unsaved_optimizer = ""
         self.unsaved_names: list[str] = []
+        self.reset_names: list[str] = []
 
         # The state inside torch: DDP's buckets and communication hooks, and the compiled shapes.
         self.ddp = Layouts(training.models.values())

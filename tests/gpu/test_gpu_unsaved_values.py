@@ -40,3 +40,52 @@ def test_gpu_values_are_named_and_kept_without_a_synchronization(tmp_path, monke
             total += hidden
     assert "may change the results: hidden, generator\n" in capsys.readouterr().err
     assert set(waits) == {0}
+
+
+class Router(torch.nn.Module):
+    def __init__(self, experts):
+        super().__init__()
+        self.gate = torch.nn.Linear(4, experts)
+        self.register_buffer("bias", torch.zeros(experts))
+        self.register_buffer("load", torch.zeros(experts), persistent=False)
+
+    def forward(self, x):
+        scores = self.gate(x) + self.bias
+        self.load += scores.detach().softmax(-1)
+        return scores.square().mean()
+
+
+@pytest.mark.emulated_only  # it counts synchronizations
+@pytest.mark.parametrize(
+    ("experts", "left", "is_named"), [(256, 0.0, False), (256, 1.0, True), (4096, 1.0, True)]
+)
+def test_a_counter_is_named_unless_each_step_resets_all_of_it(
+    tmp_path, monkeypatch, capsys, experts, left, is_named
+):
+    """Element 1 is in no sample of a larger tensor. The GPU is behind at the last look."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(session_module, "_current", None)
+    waits = []
+    step_began = UnsavedObserver.step_began
+
+    def counted(observer, now_ns):
+        with gpu_controls.held():
+            before = gpu_controls.synchronizations()
+            step_began(observer, now_ns)
+            waits.append(gpu_controls.synchronizations() - before)
+
+    monkeypatch.setattr(UnsavedObserver, "step_began", counted)
+    model = Router(experts).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    factors = torch.zeros(experts, device="cuda")
+    factors[1] = left
+    with ftrain.Session(model=model, optimizer=optimizer, total_steps=8) as session:
+        for _ in session.steps():
+            model(torch.ones(4, device="cuda")).backward()
+            optimizer.step()
+            model.bias -= 0.01 * model.load
+            model.load *= factors
+            torch.cuda.synchronize()
+    assert ("may change the results: model.load\n" in capsys.readouterr().err) == is_named
+    assert session._lifecycle.run.reset_names == ([] if is_named else ["model.load"])
+    assert set(waits) == {0}

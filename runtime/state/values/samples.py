@@ -66,6 +66,14 @@ def has_memory(tensor: torch.Tensor) -> bool:
     return tensor.data_ptr() > int(tensor.storage_offset()) * tensor.element_size()
 
 
+def is_sampled_whole(tensor: torch.Tensor, limit: int) -> bool:
+    """Whether a sample of ``limit`` elements has all of a plain tensor, or of a DTensor's shard."""
+    local = shard_of(tensor)
+    if type(local) is not torch.Tensor or not is_plain(local) or local.is_mkldnn:
+        return False
+    return local.numel() <= limit and local.is_contiguous() and has_memory(local)
+
+
 def _elements(tensor: torch.Tensor, limit: int) -> torch.Tensor | None:
     """At most ``limit`` elements, flattened; None if the tensor's memory lacks its values."""
     if type(tensor) not in _PLAIN_CLASSES and is_wrapper(tensor := shard_of(tensor)):

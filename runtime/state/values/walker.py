@@ -63,7 +63,7 @@ from ftrain.runtime.script.objects import (
     source_of,
 )
 from ftrain.runtime.script.positions import COUNTED, is_waiting
-from ftrain.runtime.state.values.samples import Sample, has_memory
+from ftrain.runtime.state.values.samples import Sample, has_memory, is_sampled_whole
 from ftrain.runtime.state.values.watch import (
     UnwatchableError,
     View,
@@ -134,6 +134,8 @@ class Reading:
     host_digest: int = 0  # of all but the tensors' samples
     holds: Holds = Holds.NOTHING
     marks: list[object] = field(default_factory=list)  # identities, and torch's counts of writes
+    # The marks of the tensors that were read whole, whose digest shows any change of their values.
+    writes: list[object] = field(default_factory=list)
     sample: Sample | None = None
     span: slice | None = None  # its tensors in the sample
     units: int = 0  # of work that it took
@@ -155,8 +157,11 @@ class Reading:
         """Whether :attr:`digest` can be read without waiting for a GPU."""
         return self.sample is None or self.sample.ready
 
-    def compare(self, later: Reading, *, wait: bool = True) -> Change:
+    def compare(self, later: Reading, *, wait: bool = True, by_value: bool = False) -> Change:
         """Return whether the value has changed between this reading and a ``later`` one.
+
+        Writing to a tensor or replacing it counts as a change.  With ``by_value`` it does not, if
+        the tensor was read whole, has the same elements, and is not trained.
 
         Both readings must come from the same process.  The result is UNKNOWN in these cases:
 
@@ -167,6 +172,8 @@ class Reading:
         if self.left_out or later.left_out:
             return Change.UNKNOWN
         if self.host_digest != later.host_digest or self.marks != later.marks:
+            return Change.CHANGED
+        if not by_value and self.writes != later.writes:
             return Change.CHANGED
         if not (wait or (self.ready and later.ready)):
             return Change.UNKNOWN
@@ -425,22 +432,33 @@ class Walker:
         self._spend(TENSOR_UNITS)
         self._tensors.append(tensor)
         self._parts.append(type(tensor) is not torch.Tensor and tensor.requires_grad)
-        version = 0 if tensor.is_inference() else tensor._version
-        reading.marks += (version, self._by_identity and Identity(tensor))
         reading.holds |= Holds.ARRAYS
+        is_whole = self._add_elements(tensor) or is_sampled_whole(tensor, self._budget.elements)
+        version = 0 if tensor.is_inference() else tensor._version
+        marks = (version, self._by_identity and Identity(tensor))
+        if is_whole and not (tensor.requires_grad or type(tensor) is torch.nn.Parameter):
+            reading.writes += marks
+            reading.marks.append(tensor.dtype)  # zeros of two types may have the same bytes
+        else:
+            reading.marks += marks
+
+    def _add_elements(self, tensor: torch.Tensor) -> bool:
+        """Hash a tensor that is too large for its sample, if possible.  Returns whether it did."""
+        reading = self._reading
         plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and is_plain(tensor)
         partly = Holds.NOTHING if tensor.is_meta else Holds.SAMPLED  # a meta tensor has no values
         if not (plain and not tensor.is_mkldnn and tensor.is_contiguous()):
             reading.holds |= partly
-            return
+            return False
         self._parts.append(tuple(tensor.shape))
         if tensor.numel() <= self._budget.elements:
-            return
+            return False
         if tensor.is_cpu and tensor.nbytes <= self._bytes and has_memory(tensor):
             self._take_bytes(tensor.nbytes)
             self._parts.append(xxhash.xxh3_64_digest(memory_at(tensor.data_ptr(), tensor.nbytes)))
-        else:
-            reading.holds |= partly
+            return True
+        reading.holds |= partly
+        return False
 
     def _array(self, value: Any, depth: int) -> None:
         array = np.asarray(value)

@@ -127,6 +127,7 @@ class Obstacles:
             "it is in a replica group": lifecycle.strategy.connected,
             "its optimizer runs in a CUDA graph": lifecycle.graphed,
             "it has an optimizer that is not registered": bool(run.unsaved_optimizer),
+            **{f"only a complete step resets `{name}`": True for name in run.reset_names[:1]},
             **{call(regroup=regroup): True for call in lifecycle.observers.objection},
             "a framework's engine holds its state": type(run.training) is not TrainingState,
             "it uses FSDP version 1": self._fsdp1,

@@ -11,13 +11,16 @@ rank = torch.distributed.get_rank()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 upcoming, updates = torch.randn(8, 4), 0
+load = torch.zeros(4)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps={steps})
-known = sorted(session._lifecycle.run.unsaved_names)
+known = sorted(session._lifecycle.run.unsaved_names) + session._lifecycle.run.reset_names
 for step, _ in session.steps():
     if (rank, step) == (1, 8) and not os.path.exists("killed"):
         open("killed", "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
-    model(upcoming).square().mean().backward()
+    load += 1
+    model(upcoming * load).square().mean().backward()
+    load.zero_()
     upcoming = torch.randn(8, 4)
     optimizer.step()
     optimizer.zero_grad()
@@ -37,7 +40,8 @@ def test_one_warning_for_each_launch(tmp_path):
         assert launch.wait() == 0
         assert launch.shown.count("are in no snapshot") == 1
         assert "add: ftrain.keep(lambda: (upcoming, updates))" in launch.shown
-        assert [path.read_text() for path in tmp_path.glob("known?")] == ["upcoming updates"] * 2
+        known = [path.read_text() for path in tmp_path.glob("known?")]
+        assert known == ["upcoming updates load"] * 2
     edited = SCRIPT.format(steps=24).replace("    upcoming = torch.randn(8, 4)\n", "")
     with launched(tmp_path, edited, "--nproc-per-node=2", resume_differs=True) as launch:
         assert launch.wait() == 0

@@ -389,6 +389,95 @@ def test_harmless_values_draw_no_warning(run, case):
     assert run(HEAD + HARMLESS[case], steps=6)[1] == set()
 
 
+ROUTER = """
+class Router(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.gate = torch.nn.Linear(4, {experts})
+        self.register_buffer("bias", torch.zeros({experts}))
+        {declaration}
+    def forward(self, x):
+        scores = self.gate(x) + self.bias
+        self.load += torch.bincount(scores.argmax(-1), minlength={experts})
+        return scores.square().mean()
+model = Router()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+def balance(*_):
+    model.bias += 0.01 * (model.load.mean() - model.load)
+    {in_hook}
+optimizer.register_step_pre_hook(balance)
+"""
+BUFFER = 'self.register_buffer("load", torch.zeros(len(self.bias)), persistent=False)'
+ATTRIBUTE = "self.load = torch.zeros(len(self.bias))"
+ZERO = "model.load.zero_()"
+EVALUATION = "if step % 3 == 0:\n    with torch.no_grad():\n        model(data[0])\n"
+
+
+def router(declaration=BUFFER, in_hook="", end="", experts=8):
+    """A script whose layer counts tokens, from which each update moves a saved bias."""
+    layer = ROUTER.format(declaration=declaration, in_hook=in_hook, experts=experts)
+    return HEAD + layer + loop(end=end)
+
+
+RESET = {
+    "a buffer in a hook": router(in_hook=ZERO),
+    "an attribute in a hook": router(ATTRIBUTE, in_hook=ZERO),
+    "a buffer after the update": router(end=ZERO),
+    "a new buffer": router(end="model.load = torch.zeros(8)"),
+    "a new attribute": router(ATTRIBUTE, in_hook="model.load = torch.zeros_like(model.load)"),
+    "after an evaluation": router(end=EVALUATION + ZERO),
+    "larger than a sample": router(in_hook=ZERO, experts=2000),
+}
+NOT_RESET = {
+    "never": router(),
+    "every second step": router(in_hook=f"if session.step % 2:\n        {ZERO}"),
+    "to another value": router(in_hook="model.load.fill_(1)"),
+    "to another type": router(in_hook="model.load = torch.zeros(8, dtype=torch.float64)"),
+    "before an evaluation": router(in_hook=ZERO, end=EVALUATION),
+    "only in the first steps": router(end=f"if step < 6:\n    {ZERO}"),
+    "except for one element": router(
+        in_hook="model.load[2:] = 0; model.load[1] += 1", experts=2000
+    ),
+    "too large to read": router(in_hook="model.load[2:] = 0; model.load[1] += 1", experts=70_000),
+}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(one, marks=pytest.mark.slow if n else ()) for n, one in enumerate(RESET)],
+)
+def test_a_value_that_each_step_resets_draws_no_warning_and_resumes_exactly(run, case):
+    undisturbed, names, _ = run(RESET[case], steps=9, run_dir="whole")
+    assert names == set()
+    assert undisturbed["session"]._lifecycle.run.reset_names == ["model.load"]
+    run(RESET[case], steps=7)
+    resumed, _, shown = run(RESET[case], steps=9)
+    assert "warning" not in shown
+    assert weights(resumed) == weights(undisturbed)
+
+
+@pytest.mark.slow
+def test_a_value_that_each_update_resets_may_grow_while_gradients_accumulate(run):
+    accumulation = (
+        "    if step % 2 == 0:\n        loss.backward()\n        continue\n    update(loss)"
+    )
+    found, names, _ = run(router(in_hook=ZERO).replace("    update(loss)", accumulation))
+    assert (names, found["session"]._lifecycle.run.reset_names) == (set(), ["model.load"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", NOT_RESET)
+def test_a_value_that_is_not_as_the_set_up_left_it_is_named(run, case):
+    assert run(NOT_RESET[case], steps=6)[1] == {"model.load"}
+
+
+@pytest.mark.slow
+def test_a_reset_value_that_a_later_evaluation_changes_is_named_by_the_resume(run):
+    source = router(in_hook=ZERO, end="if step == 6:\n    model(data[0])")
+    run(source, steps=7)
+    assert re.search(r"warning: .*model\.load", run(source, steps=9)[2])
+
+
 HOSTILE = """
 touched = []
 def trap(*_):

@@ -62,6 +62,17 @@ def test_streams_vetoes_and_unsaved_changes_are_obstacles(launched, stream):
     assert earliest == [1, 1, 1, 3]
 
 
+def test_a_value_that_only_a_complete_step_resets_is_an_obstacle(launched):
+    """A rank that survives a failure in the middle of a step would count its tokens twice."""
+    session, optimizer = launched(torch.nn.Linear(1, 1), range(4))
+    session._lifecycle.run.reset_names.append("router.load")
+    with session:
+        for _ in session.steps():
+            why = session._lifecycle.rollback.obstacle()
+            assert why == "only a complete step resets `router.load`"
+            optimizer.step()
+
+
 SCRIPT = """
 import random, types, numpy, torch
 

@@ -2,11 +2,14 @@
 
 A value is named if a step reads it before setting it, if it changes, and if it can influence
 training.  A change is seen in the first steps, or is one that the code makes every so often.
+
+A value is *reset* if steps write to its tensors, and leave them as they were before the first step.
+A restarted process has that value too, so such writes are no change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
@@ -57,10 +60,16 @@ class Finding:
 
 
 class Findings:
-    """The unsaved values.  ``samples`` start before the first step; ``script`` is for the last."""
+    """The unsaved values.  ``samples`` start before the first step, and ``script`` follows them.
 
-    def __init__(self, script: ScriptAnalysis, samples: Sequence[Sample]) -> None:
+    The values in ``reset`` are named only if the code also changes them every so often.
+    """
+
+    def __init__(
+        self, script: ScriptAnalysis, samples: Sequence[Sample], reset: Container[Key] = ()
+    ) -> None:
         self._script, self._look, self._samples = script, script.look, samples
+        self._reset = reset
         self._kept = KEPT.in_parts()
         self._bookkeeping = Bookkeeping(script)
         self._program, self._influence = script.program, script.influence
@@ -106,7 +115,8 @@ class Findings:
             sets_first = name not in level.reads_first and name not in level.updated
             if sets_first and len(changes) > 1 and all(changes[1:]):
                 continue  # it is set under a condition, which has held in every step
-            seen = not number and any(changes[1:])  # the first step also fills caches
+            # The first step also fills caches.
+            seen = not number and any(changes[1:]) and key not in self._reset
             if seen or (name in level.periodic and (any(changes) or own_code) and _is_data(value)):
                 return True
         return False
@@ -120,7 +130,10 @@ class Findings:
 
     def _of_libraries(self) -> Iterator[Finding]:
         for (label, name), value in self._look.held.items():
-            held, now = self._look.held_objects[label], self._samples[-1].summaries[label, name]
+            held = self._look.held_objects[label]
+            now = self._samples[-1].summaries.get((label, name))
+            if now is None or (label, name) in self._reset:
+                continue
             if (id(held.value), name) in self._kept or not any(self._changes((label, name))[1:]):
                 continue
             is_timer = names_time(name) and not now.holds & Holds.ARRAYS
@@ -194,6 +207,23 @@ def differs(key: Key, earlier: Sample, later: Sample) -> bool:
     if before is None or after is None:
         return before is not after
     return before.compare(after, wait=False) is Change.CHANGED
+
+
+def reset_values(samples: Sequence[Sample]) -> tuple[set[Key], set[Key]]:
+    """The keys of the values that each step has reset, and of those whose GPU has yet to tell."""
+    found = set[Key]()
+    undecided = set[Key]()
+    for key, first in samples[0].summaries.items():
+        later = [one.summaries[key] for one in samples[1:] if key in one.summaries]
+        if len(later) < len(samples) - 1 or all(one.writes == first.writes for one in later):
+            continue
+        is_ready = first.ready and all(one.ready for one in later)
+        changes = {first.compare(one, wait=False, by_value=True) for one in later}
+        if changes == {Change.SAME}:
+            found.add(key)
+        elif not is_ready and Change.CHANGED not in changes:
+            undecided.add(key)
+    return found, undecided
 
 
 def _is_data(value: object) -> bool:
