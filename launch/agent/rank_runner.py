@@ -93,8 +93,11 @@ _OF_A_GENERATION = (CONTEXT_VARIABLE, "MASTER_ADDR", "MASTER_PORT")
 _NO_SESSION_S = 30.0
 _NO_SESSION = (
     "ftrain: the script made no ftrain.Session, so it has no snapshots and resumes only from "
-    "checkpoints that it saves and loads itself: add a Session, or launch with --attach (for a "
-    "trainer) or --resume-from (for its own checkpoints)"
+    "checkpoints that it saves and loads itself"
+)
+_NO_SESSION_ADVICE = (
+    ": add a Session, or launch with --attach (for a trainer) or --resume-from (for its own "
+    "checkpoints)"
 )
 
 
@@ -628,7 +631,9 @@ class RankRunner:
         is_known = self._warned_unprotected or self._job.config.launch.resume_from
         if self._node == 0 and group.unprotected and not is_known:
             self._warned_unprotected = True
-            self._coordinator.notify("warning", _NO_SESSION, once=True)
+            # Under --attach, a rank has said why, and what to do.
+            advice = "" if self._job.config.launch.attach else _NO_SESSION_ADVICE
+            self._coordinator.notify("warning", _NO_SESSION + advice, once=True)
 
     def report_progress(self) -> None:
         """Pass on what the telemetry pages say about steps, loss and save requests."""

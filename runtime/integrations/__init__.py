@@ -39,7 +39,7 @@ Single trainers:
 - ``lightning_metrics.py``: the metrics that a Lightning epoch has accumulated.
 - ``huggingface_groups.py``, ``lightning_groups.py``: make each trainer a replica group.
 - ``torchtitan.py``: torchtitan's ``Trainer``, which drives a plain Session.
-- ``megatron/``: Megatron-LM's ``pretrain()``, and Megatron-Core's objects in a Session.
+- ``megatron/``: Megatron-LM's and Megatron-Bridge's ``pretrain()``, and Megatron-Core's objects.
 
 Scripts that own their loop:
 

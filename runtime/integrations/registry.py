@@ -47,6 +47,7 @@ BUILT_IN: tuple[AnyAdapter, ...] = (
         versions=[requirement("torchtitan")],
     ),
     megatron.ADAPTER,
+    megatron.BRIDGE_ADAPTER,
 )
 
 

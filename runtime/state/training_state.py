@@ -21,7 +21,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import chain
+from itertools import chain, filterfalse
 from math import inf
 from operator import call
 from typing import Any, Protocol, runtime_checkable
@@ -291,7 +291,7 @@ class TrainingState:
         A parameter that wraps several tensors, such as a quantized one, is yielded once for each.
         """
         in_groups = self._trained() | self._also_trained
-        for parameter in self._parameters:
+        for parameter in filterfalse(self._is_derived, self._parameters):
             changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
             if id(parameter) in in_groups:
                 changes = Changes.IN_STEP
@@ -876,6 +876,10 @@ class TrainingState:
     def _path(self, model: str, inner: str, parameter: torch.Tensor) -> str:
         return f"{model}/{plain_name(inner)}"
 
+    def _is_derived(self, parameter: torch.Tensor) -> bool:
+        """Whether a parameter is left out of snapshots, because a restore computes it."""
+        return False
+
     def _find_holdings(self) -> dict[int, Holding]:
         differs = self.unequal is Unequal.PARAMETERS
         return holdings(self.models.values(), self.rank, self.world_size, ddp_differs=differs)
@@ -984,7 +988,7 @@ class TrainingState:
                 for index, parameter in enumerate(group["params"]):
                     self._keep(kept, parameter, f"{name}/{group_index}.{index}", None)
         self._parameters = list(kept.values())
-        self.inner_tensors.follow(kept)
+        self.inner_tensors.follow({n: p for n, p in kept.items() if not self._is_derived(p)})
 
     def _forget(self, known: set[int]) -> None:
         """Drop the names and holdings of all parameters whose ``id()`` is not in ``known``.

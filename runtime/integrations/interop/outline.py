@@ -45,6 +45,7 @@ class Item:
     unflattened: tuple[int, ...] | None = None  # the shape of a tensor saved flat or in parts
     tied_to: str = ""  # the name of the model's item that this is another name for
     parts: tuple[Part, ...] = ()  # in place of ``tensor``: it is put together from these
+    cast_to: torch.dtype | None = None  # of parts that are saved in another type
 
     @property
     def name(self) -> str:
@@ -60,7 +61,7 @@ class Item:
     def dtype(self) -> str:
         """The tensor's element type, without the prefix ``torch.``."""
         source = self.parts[0].source if self.parts else self.tensor or self.value
-        return str(source.dtype).removeprefix("torch.")
+        return str(self.cast_to or source.dtype).removeprefix("torch.")
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -98,7 +99,14 @@ def _items_of(version: WholeVersion, chosen: str) -> list[Item]:
         )
     if "parts" in described:
         found = whole_tensors(_model_parts(version, chosen))
-        return [Item((name,), unflattened=shape, parts=parts) for name, shape, parts in found]
+        places = described["parts"]
+        cast = {
+            one[0]: dtype for n, dtype in described.get("cast", {}).items() for one in places[n]
+        }
+        return [
+            Item((name,), unflattened=shape, parts=parts, cast_to=cast.get(name))
+            for name, shape, parts in found
+        ]
     items: dict[str, Item] = {}
     # Tensor-parallel ranks may each have a plain norm, and two pipeline stages a tied weight.
     tensors = list(_merge_equal(version, f"{chosen}/"))
@@ -144,6 +152,11 @@ def all_items(version: WholeVersion) -> list[Item]:
     numbers: dict[str, dict[str, Any]] = {}
     optimizers: dict[str, list[dict[str, Any]]] = {}
     for state in _states(version):
+        if scaled := state.get("partitioned", {}).get("scales"):
+            raise UsageError(
+                f"{min(scaled)} can't be exported, because its state in float16 or FP8 has a scale "
+                "for each rank's slice: export the model alone, or use the trainer's own checkpoint"
+            )
         layouts, values = _partitioned_optimizers(state)
         numbers = state["numbers"] | values | numbers
         partitioned.update(layouts)
@@ -226,8 +239,14 @@ def _values_of(
 
 
 def _model_parts(version: WholeVersion, model: str) -> Iterator[tuple[Source, list[PartPlace]]]:
-    """Each rank's parameters and buffers, with their places in the whole tensors."""
+    """Each rank's parameters and buffers, with their places in the whole tensors.
+
+    For a parameter that a restore casts from its master weights, only those are saved.
+    """
     saved = {tensor.name: tensor for tensor in reversed(version.tensors)}
+    for name, tensor in list(saved.items()):
+        if name.endswith("/master"):  # as in "optimizer/model/layer.weight/master"
+            saved.setdefault(name.partition("/")[2].removesuffix("/master"), tensor)
     seen: set[bytes] = set()
     for state in _states(version):
         if (encoded := state["descriptions"]) not in seen:  # replicas have the same

@@ -7,18 +7,24 @@ So a tensor's name has the rank's position, which another data-parallel size doe
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from math import prod
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
+from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.integrations.megatron import is_a
+from ftrain.runtime.integrations.megatron.support import (
+    gathers_fp8,
+    groups_of_model,
+    require_supported_model,
+    unwrapped,
+)
 from ftrain.runtime.state.models.modules import buffers_of, plain_name
-from ftrain.runtime.state.tensors.sharding import ModelPart, PartPlace, is_dtensor
+from ftrain.runtime.state.tensors.sharding import ModelPart, PartPlace
 from ftrain.runtime.state.tensors.tensor_parts import is_wrapper
 
 OTHER_LAYOUT = (
@@ -36,29 +42,16 @@ _DIMENSIONS = {
 _CHUNKS = "number of model chunks"
 
 
-def unsupported(what: str, remedy: str) -> SessionError:
-    """The error for a setting of Megatron's whose state ftrain can't save."""
-    return SessionError(f"ftrain does not support Megatron with {what}: {remedy}")
-
-
-def unwrapped(model: Any) -> Any:
-    """The module inside Megatron's data-parallel and precision wrappers."""
-    while is_a(model, "_BaseDataParallel") or is_a(model, "Float16Module"):
-        model = model.module
-    return model
-
-
 class ModelChunks(ModelPart):
     """One model's chunks on this rank, without their wrappers."""
 
     def __init__(self, chunks: Sequence[Any]) -> None:
         super().__init__()
-        for chunk in chunks:
-            _require_supported(chunk)
+        require_supported_model(chunks)
         self.chunks = torch.nn.ModuleList(map(unwrapped, chunks))
         self.wrappers = [chunk for chunk in chunks if is_a(chunk, "DistributedDataParallel")]
         self.replicas_differ = False  # as a comparison has found
-        groups, self._rank = _groups_of(self.chunks[0]), dist.get_rank()
+        groups, self._rank = groups_of_model(self.chunks[0]), dist.get_rank()
         sizes = {key: getattr(groups, key).size() for key in _DIMENSIONS}
         self.sizes = {_DIMENSIONS[key]: sizes[key] for key in sizes} | {_CHUNKS: len(chunks)}
         self.position = {key: getattr(groups, key).rank() for key in _DIMENSIONS}
@@ -66,11 +59,6 @@ class ModelChunks(ModelPart):
         self.data_place = groups.dp.rank(), groups.dp.size()
         self.dense_ranks = dist.get_process_group_ranks(groups.dp_cp)
         self.expert_ranks = dist.get_process_group_ranks(groups.expt_dp)
-        if len(self.dense_ranks) * sizes["tp"] * sizes["pp"] != dist.get_world_size():
-            raise unsupported(
-                "weight rematerialization (GTP), or modules on separate sets of ranks",
-                "divide the ranks by data, tensor, pipeline, context and expert parallelism only",
-            )
         self._dense, self._expert = (
             [f"{key}={self.position[key]}" for key in keys if sizes[key] > 1]
             for keys in (("pp", "tp"), ("pp", "ep", "expt_tp"))
@@ -78,15 +66,30 @@ class ModelChunks(ModelPart):
         self.reduced = {id(p) for one in self.wrappers for p in one.params_with_grad}
         self._own = {id(p) for p in self.parameters() if p.requires_grad} - self.reduced
         self._gathered_late = {id(p) for one in self.overlapped for p in one.params_with_grad}
+        self.has_fp8_parameters = any(map(gathers_fp8, chunks))
+        # The ids of the parameters that a restore casts from their master weights.  Those in 16
+        # bits are among them, because Megatron casts all together.
+        self.cast = {
+            id(parameter)
+            for wrapper in filter(gathers_fp8, chunks)
+            for parameter in wrapper.params_with_grad
+            if parameter.dtype is not torch.float32
+        }
         self.names: dict[int, str] = {}  # of the parameters in a snapshot, by id
         self._parts: dict[str, list[PartPlace]] = {}
         self._problem = ""  # why an export can't have whole tensors
-        self._read_sharding(groups.dp_cp)
+        with _plain_in_place_of_fp8(self) as originals:
+            self._read_sharding(groups.dp_cp, originals)
 
     @property
     def overlapped(self) -> list[Any]:
         """The wrappers that gather updated parameters only during the next forward pass."""
         return [one for one in self.wrappers if one.ddp_config.overlap_param_gather]
+
+    @property
+    def cast_late(self) -> list[Any]:
+        """The wrappers that also cast the parameters only then, as they do for MXFP8."""
+        return [one for one in self.overlapped if one.ddp_config.reuse_grad_buf_for_mxfp8_param_ag]
 
     def is_gathered_late(self, parameter: torch.Tensor) -> bool:
         """Whether only the optimizer's slice of it is up to date between two steps."""
@@ -110,7 +113,10 @@ class ModelChunks(ModelPart):
 
     def description(self) -> dict[str, Any]:
         """See :meth:`ModelPart.description`."""
-        return {"refused": {"reason": self._problem}} if self._problem else {"parts": self._parts}
+        if self._problem:
+            return {"refused": {"reason": self._problem}}
+        cast = {self.names[id(p)]: p.dtype for p in self.parameters() if id(p) in self.cast}
+        return {"parts": self._parts, "cast": cast}
 
     def record(self) -> dict[str, Any]:
         """What :meth:`require_fit` compares."""
@@ -139,8 +145,11 @@ class ModelChunks(ModelPart):
                     f"run directory. If the layers have moved between the stages, {OTHER_LAYOUT}"
                 )
 
-    def _read_sharding(self, group: Any) -> None:
-        """Name each parameter by its key in ``sharded_state_dict``, and find its parts."""
+    def _read_sharding(self, group: Any, originals: dict[int, torch.Tensor]) -> None:
+        """Name each parameter by its key in ``sharded_state_dict``, and find its parts.
+
+        ``originals`` has the parameters that are replaced for now, by the id of the replacement.
+        """
         entries: dict[int, Any] = {}
         for chunk in self.chunks:
             try:  # with a key for each layer: all of them in one tensor may not fit into memory
@@ -158,7 +167,8 @@ class ModelChunks(ModelPart):
                 expert = list(map(str, origin[: len(shape) - parameter.dim()]))
                 if (sharded := _name(plain_name(key), [*expert, *position])) not in self._parts:
                     name = sharded
-            self.names[id(parameter)], self._parts[name] = name, parts
+            self.names[id(originals.get(id(parameter), parameter))] = name
+            self._parts[name] = parts
         for local, buffer in buffers_of(self.named_modules()):
             self._parts[local] = self._parts_of(local, buffer, entries)
 
@@ -180,6 +190,37 @@ class ModelChunks(ModelPart):
         return []
 
 
+@contextmanager
+def _plain_in_place_of_fp8(model: torch.nn.Module) -> Iterator[dict[int, torch.Tensor]]:
+    """Parts are found by their addresses, which an FP8 parameter lacks.  So in the block, a plain
+    one of the same shape takes its place.  That takes no memory, because nothing writes to it.
+
+    Yields the FP8 parameters by the ids of their replacements.
+    """
+    plain: dict[int, torch.nn.Parameter] = {}
+    originals: dict[int, torch.Tensor] = {}
+    with ExitStack() as undo:
+        for module in model.modules():
+            for name, parameter in module._parameters.items():
+                if parameter is None or not is_wrapper(parameter):
+                    continue
+                if id(parameter) not in plain:
+                    plain[id(parameter)] = _plain_like(parameter)
+                    originals[id(plain[id(parameter)])] = parameter
+                module._parameters[name] = plain[id(parameter)]
+                undo.callback(module._parameters.__setitem__, name, parameter)
+        yield originals
+
+
+def _plain_like(parameter: torch.Tensor) -> torch.nn.Parameter:
+    """Not by ``torch.empty``, which fills the memory if deterministic algorithms are on."""
+    memory = torch.UntypedStorage(parameter.numel() * parameter.dtype.itemsize, device="cpu")
+    empty = torch.empty(0, dtype=parameter.dtype, device="cpu").set_(memory)
+    plain = torch.nn.Parameter(empty.view(parameter.shape))
+    vars(plain).update(vars(parameter))  # Megatron's attributes say how it is sharded
+    return plain
+
+
 def _name(key: str, position: Sequence[str]) -> str:
     return f"{key}[{','.join(position)}]" if position else key
 
@@ -198,25 +239,3 @@ def _leaves(tree: Any) -> Iterator[Any]:
             yield from _leaves(value)
     else:
         yield tree
-
-
-def _groups_of(module: Any) -> Any:
-    """The module's process groups, or the global ones if it was given only those that it uses."""
-    own = getattr(module, "pg_collection", None)
-    if all(getattr(own, key, None) is not None for key in (*_DIMENSIONS, "dp", "dp_cp", "expt_dp")):
-        return own
-    groups = importlib.import_module("megatron.core.process_groups_config")
-    return groups.ProcessGroupCollection.use_mpu_process_groups()
-
-
-def _require_supported(chunk: Any) -> None:
-    if is_a(chunk, "_BaseDataParallel") and not is_a(chunk, "DistributedDataParallel"):
-        raise unsupported(
-            type(chunk).__name__, "use its DistributedDataParallel and the distributed optimizer"
-        )
-    for name, parameter in chunk.named_parameters():
-        if is_wrapper(parameter) or is_dtensor(parameter):
-            raise unsupported(
-                f"quantized or fully sharded parameters ({name} is a {type(parameter).__name__})",
-                "leave out --fp8-param-gather, --fp4-param-gather and FSDP",
-            )

@@ -7,72 +7,39 @@ tensors, each placed in its flattened parameter, so it does not depend on the da
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.integrations.megatron import is_a
-from ftrain.runtime.integrations.megatron.layout import ModelChunks, unsupported
+from ftrain.runtime.integrations.megatron.layout import ModelChunks
+from ftrain.runtime.integrations.megatron.slices import (
+    MASTER,
+    OffloadedSlice,
+    PrecisionAwareSlice,
+    Slice,
+    SubOptimizers,
+)
+from ftrain.runtime.integrations.megatron.support import (
+    chained,
+    leaves_of,
+    require_supported_optimizer,
+)
 from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate
 from ftrain.runtime.state.optimizers.step_hooks import StepHooks
-from ftrain.runtime.state.tensors.sharding import Holding, key_of
 
-_MASTER = "master"
-_KNOWN = ("DistributedOptimizer", "Float16OptimizerWithFloat16Params", "FP32Optimizer")
-_REFUSED = {
-    "optimizer_cpu_offload": "the optimizer offloaded to the CPU",
-    "use_precision_aware_optimizer": "the precision-aware optimizer",
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Slice:
-    """The elements of a flattened parameter from ``start`` on, which ``inner`` updates in ``main``.
-
-    Args:
-        holders: the ranks that have this slice.
-        whole: ranks whose slices make up one copy of the parameter.
-    """
-
-    parameter: torch.Tensor
-    main: torch.Tensor
-    start: int
-    inner: torch.optim.Optimizer
-    holders: Sequence[int]
-    whole: Sequence[int]
-
-    def holding(self, *, differs: bool) -> Holding:
-        """The slice's holders and placement; ``differs``: the holders' values are not the same."""
-        shape = (self.parameter.numel(),)
-        if differs and len(self.holders) > 1:
-            place = Placement(shape, (self.start,), key_of(self.whole))
-            return Holding(key_of([dist.get_rank()]), place)
-        return Holding(key_of(self.holders), Placement(shape, (self.start,)))
-
-    def elementwise(self) -> dict[str, torch.Tensor]:
-        """The tensors with one element for each of the slice's."""
-        found = {key: one for key, one in self._state.items() if self._is_elementwise(one)}
-        # Parameters in float32 are their own master weights.
-        return found if self.main.dtype is self.parameter.dtype else {_MASTER: self.main, **found}
-
-    def values(self) -> dict[str, Any]:
-        """The rest of its state, such as the step count."""
-        return {key: one for key, one in self._state.items() if not self._is_elementwise(one)}
-
-    @property
-    def _state(self) -> Mapping[str, Any]:
-        state: Mapping[str, Any] = self.inner.state.get(self.main, {})
-        return state
-
-    def _is_elementwise(self, value: Any) -> bool:
-        return (
-            isinstance(value, torch.Tensor) and value.dim() > 0 and value.shape == self.main.shape
-        )
+# The offloading optimizer puts its own arguments into each group, and two of them are classes.
+_OFFLOAD_ARGUMENTS = frozenset(
+    {
+        *("cpu_optimizer_cls", "gpu_optimizer_cls", "offload_fraction", "param_update_in_fp32"),
+        *("pin_cpu_grads", "pin_cpu_params", "overlap_cpu_optimizer_d2h_h2d"),
+    }
+)
+_PLAIN = "in float32 on the GPU"
+_NEW_RUN = "start from Megatron's own checkpoint with a new --run-dir"
 
 
 class _ScaledStepHooks(StepHooks):
@@ -94,21 +61,37 @@ class WrappedOptimizer:
 
     def __init__(self, name: str, optimizer: Any, models: Sequence[ModelChunks]) -> None:
         self.name, self.optimizer = name, optimizer
-        self.leaves = [one for one, _ in _chained(optimizer) if not is_a(one, "ChainedOptimizer")]
-        for leaf in self.leaves:
-            _require_supported(leaf)
+        has_fp8_parameters = any(model.has_fp8_parameters for model in models)
+        require_supported_optimizer(optimizer, has_fp8_parameters=has_fp8_parameters)
+        self.leaves = leaves_of(optimizer)
+        self._storage = _storage_of(self.leaves[0].config) if self.leaves else _PLAIN
+        self.has_scaled_state = any(_has_scaled_state(leaf.config) for leaf in self.leaves)
+        self._offloading = {
+            leaf.optimizer: SubOptimizers(leaf.optimizer)
+            for leaf in self.leaves
+            if is_a(leaf.optimizer, "HybridDeviceOptimizer")
+        }
         replicas = {id(p): (p, model.replicas(p)) for model in models for p in model.parameters()}
         self.slices = [
             self._slice(leaf, replicas, *found, layer_wise=layer_wise)
-            for leaf, layer_wise in _chained(optimizer)
+            for leaf, layer_wise in chained(optimizer)
             if leaf in self.leaves and leaf.optimizer is not None
             for found in _mains(leaf, [parameter for parameter, _ in replicas.values()])
         ]
+        for one in self.slices:
+            if isinstance(one, OffloadedSlice) and "betas" in one.inner.defaults:
+                one.allocate()
+        self._update_mirrors()
+
+    def torch_optimizers(self) -> list[Any]:
+        """All that are inside it."""
+        inner = [leaf.optimizer for leaf in self.leaves if leaf.optimizer is not None]
+        return [*inner, *self._sub_optimizers()]
 
     def hooks(self) -> StepHooks:
         """Step hooks around the whole update, which after an overflow steps no inner optimizer."""
         hooks = _ScaledStepHooks(self._scalers())
-        for one, _ in _chained(self.optimizer):
+        for one, _ in chained(self.optimizer):
             hooks.around(one, "step", cancelled=(False, None, None))
             hooks.around(one, "step_with_ready_grads", cancelled=False)
         return hooks
@@ -130,11 +113,24 @@ class WrappedOptimizer:
         partitions = [
             {
                 "params": [by_main[id(one.main)]],
-                "dtypes": {key: t.dtype for key, t in one.elementwise().items() if key != _MASTER},
+                "range": (one.start, one.main.numel()),
+                "dtypes": {key: t.dtype for key, t in one.elementwise().items() if key != MASTER},
             }
             for one in self.slices
         ]
-        return {"groups": groups, "partitions": partitions}
+        return {"groups": groups, "partitions": partitions, "storage": self._storage}
+
+    def groups(self) -> list[dict[str, Any]]:
+        """The values of the parameter groups."""
+        return [
+            {k: one for k, one in group.items() if k != "params" and k not in _OFFLOAD_ARGUMENTS}
+            for group in self.optimizer.param_groups
+        ]
+
+    def scales(self) -> torch.Tensor | None:
+        """The scales of the state that is in float16 or FP8, if any is."""
+        scales = self._live_scales()
+        return torch.cat(scales) if scales else None
 
     def loss_scales(self) -> list[dict[str, Any]]:
         """The state of the loss scalers."""
@@ -143,19 +139,24 @@ class WrappedOptimizer:
     # ---- restore
 
     def require_fit(self, skeleton: Mapping[str, Any], scales: Sequence[Any]) -> None:
-        """Raise StateError unless the saved optimizer had as many groups and loss scalers."""
+        """Raise StateError unless the saved optimizer had such state, groups and loss scalers."""
+        if (storage := skeleton.get("storage", _PLAIN)) != self._storage:
+            raise StateError(
+                f"the state of {self.name} is {self._storage} here, and was {storage} in the saved "
+                f"run: keep the optimizer's settings, or {_NEW_RUN}"
+            )
         saved = len(skeleton["groups"]), [sorted(one) for one in scales]
         if saved != (len(self.optimizer.param_groups), [sorted(one) for one in self.loss_scales()]):
             raise StateError(
                 f"{self.name} has other parameter groups or another kind of loss scale than in the "
-                "saved run: keep the optimizer's settings and the precision, or start from "
-                "Megatron's own checkpoint with a new --run-dir"
+                f"saved run: keep the optimizer's settings and the precision, or {_NEW_RUN}"
             )
 
     def load(
         self,
         names: Mapping[int, str],
         skeleton: Mapping[str, Any],
+        groups: Sequence[Mapping[str, Any]],
         values: Sequence[Mapping[str, Any]],
     ) -> None:
         """Create the optimizer state; its elements are filled through :meth:`tensors`."""
@@ -166,16 +167,35 @@ class WrappedOptimizer:
         group_of = {
             id(p): n for n, g in enumerate(self.optimizer.param_groups) for p in g["params"]
         }
+        count = _step_count(groups, skeleton)
         for one in self.slices:
-            one.inner.state.pop(one.main, None)
             name = names[id(one.parameter)]
             if name not in saved:  # another data-parallel rank had it
                 name = self._template(group_of[id(one.main)], skeleton["groups"], saved)
             dtypes, own = saved[name]
             state = {key: _copied(value) for key, value in own.items()}
-            state |= {key: torch.empty_like(one.main, dtype=kind) for key, kind in dtypes.items()}
-            if state:
-                one.inner.state[one.main] = state
+            if isinstance(one, OffloadedSlice) and count is not None:
+                state.setdefault("step", count)  # the slice was on the GPU in the saved run
+            one.create_state(dtypes, state)
+        # After a rollback these counts are too high.  A step copies them from the outer groups.
+        for optimizer in self._sub_optimizers():
+            for group in optimizer.param_groups:
+                group.pop("step", None)
+        self._update_mirrors()
+
+    def load_scales(self, skeleton: Mapping[str, Any], saved: torch.Tensor | None) -> None:
+        """After :meth:`load`: load :meth:`scales`, which are valid only for the saved slices."""
+        if not (scales := self._live_scales()):
+            return
+        ranges = [(one.start, one.main.numel()) for one in self.slices]
+        if saved is None or ranges != [tuple(part["range"]) for part in skeleton["partitions"]]:
+            raise RestoreLimitError(
+                f"the state of {self.name} in float16 or FP8 has a scale for each rank's slice, so "
+                "it can't be divided anew: launch with the ranks and the bucket size of the saved "
+                f"run, or {_NEW_RUN}"
+            )
+        for live, value in zip(scales, saved, strict=True):
+            live.copy_(value)
 
     def load_settings(
         self,
@@ -184,15 +204,14 @@ class WrappedOptimizer:
         scales: Sequence[Mapping[str, Any]],
     ) -> None:
         """Load the parameter groups' values and the loss scales."""
-        saved = list(zip(groups, skeleton["groups"], strict=True))
-        # Fused optimizers count their steps in the groups that have parameters on the rank.
-        counts = [values["step"] for values, members in saved if members and "step" in values]
+        saved = zip(groups, skeleton["groups"], strict=True)
+        count = _step_count(groups, skeleton)
         for group, (values, members) in zip(self.optimizer.param_groups, saved, strict=True):
             if "step" not in values:  # a rollback to before the first update
                 group.pop("step", None)
             group.update(values)
-            if counts and group["params"] and not members:
-                group["step"] = _copied(counts[0])
+            if count is not None and group["params"] and not members:
+                group["step"] = _copied(count)
         for scaler, state in zip(self._scalers(), scales, strict=True):
             scaler.load_state_dict(state)
 
@@ -211,6 +230,17 @@ class WrappedOptimizer:
             f"the state of {self.name} ({kinds[group].__name__}) can't be divided anew among "
             "the data-parallel ranks: launch with as many ranks as the saved run had"
         )
+
+    def _live_scales(self) -> list[torch.Tensor]:
+        return [scale for one in self.slices for scale in one.scales()]
+
+    def _sub_optimizers(self) -> list[Any]:
+        return [one for hybrid in self._offloading for one in hybrid.sub_optimizers]
+
+    def _update_mirrors(self) -> None:
+        """As after a step: Megatron's checkpoints and our groups are read from these mirrors."""
+        for hybrid in self._offloading:
+            hybrid._sync_sub_optimizers_state_to_hdo()
 
     def _scalers(self) -> list[Any]:
         return [one for leaf in self.leaves if (one := getattr(leaf, "grad_scaler", None))]
@@ -235,7 +265,18 @@ class WrappedOptimizer:
         if is_a(leaf, "DistributedOptimizer"):  # there may be several instances of it
             whole = dist.get_process_group_ranks(leaf.data_parallel_group)
         holders = ranks[ranks.index(rank) % len(whole) :: len(whole)]
-        return Slice(parameter, main, start, leaf.optimizer, holders, whole)
+        fields = parameter, main, start, leaf.optimizer, holders, whole
+        if leaf.optimizer in self._offloading:
+            return OffloadedSlice(*fields, self._offloading[leaf.optimizer])
+        if leaf.config.use_precision_aware_optimizer and hasattr(leaf.optimizer, "_scales"):
+            return PrecisionAwareSlice(*fields)
+        return Slice(*fields)
+
+
+def _step_count(groups: Sequence[Mapping[str, Any]], skeleton: Mapping[str, Any]) -> Any:
+    """Fused optimizers count their steps in the groups that have parameters on the rank."""
+    saved = zip(groups, skeleton["groups"], strict=True)
+    return next((values["step"] for values, members in saved if members and "step" in values), None)
 
 
 def _copied(value: Any) -> Any:
@@ -245,14 +286,6 @@ def _copied(value: Any) -> Any:
 
 def _is_shaped(value: Any) -> bool:
     return isinstance(value, list | tuple | dict) or bool(getattr(value, "ndim", 0))
-
-
-def _chained(optimizer: Any, *, layer_wise: bool = False) -> Iterator[tuple[Any, bool]]:
-    """The optimizer and its inner ones, each with whether replicas have different parameters."""
-    layer_wise = layer_wise or is_a(optimizer, "LayerWiseDistributedOptimizer")
-    yield optimizer, layer_wise
-    for one in optimizer.chained_optimizers if is_a(optimizer, "ChainedOptimizer") else ():
-        yield from _chained(one, layer_wise=layer_wise)
 
 
 def _mains(leaf: Any, parameters: Sequence[Any]) -> Iterator[tuple[Any, Any, int]]:
@@ -268,9 +301,23 @@ def _mains(leaf: Any, parameters: Sequence[Any]) -> Iterator[tuple[Any, Any, int
             yield parameter, groups[group]["params"][index], ranges["param"].start
 
 
-def _require_supported(leaf: Any) -> None:
-    if not any(is_a(leaf, name) for name in _KNOWN):
-        raise unsupported(type(leaf).__name__, "use an optimizer from get_megatron_optimizer()")
-    for setting, what in _REFUSED.items():
-        if getattr(leaf.config, setting):
-            raise unsupported(what, f"leave out --{setting.replace('_', '-')}")
+def _has_scaled_state(config: Any) -> bool:
+    """Whether some of the state is in float16 or FP8.  Offloaded state is always float32."""
+    dtypes = {config.main_params_dtype, config.exp_avg_dtype, config.exp_avg_sq_dtype}
+    applies = config.use_precision_aware_optimizer and not config.optimizer_cpu_offload
+    return bool(applies and dtypes & {torch.float16, torch.uint8})
+
+
+def _storage_of(config: Any) -> str:
+    """How an optimizer with this configuration keeps its state.  Checkpoints hold the text."""
+    if config.optimizer_cpu_offload:
+        return "offloaded to the CPU"
+    if not config.use_precision_aware_optimizer:
+        return _PLAIN
+    master = "Megatron's own"
+    if config.use_precision_aware_optimizer_no_fp8_or_ds_fp8:
+        master = f"{config.main_params_dtype}{', as remainders' * config.store_param_remainders}"
+    return (
+        f"precision-aware (exp_avg: {config.exp_avg_dtype}; exp_avg_sq: {config.exp_avg_sq_dtype}; "
+        f"master weights: {master})"
+    )

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain
+from itertools import chain, filterfalse
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,7 +21,8 @@ from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.integrations.megatron import VERSIONS, is_a
-from ftrain.runtime.integrations.megatron.layout import OTHER_LAYOUT, ModelChunks, unwrapped
+from ftrain.runtime.integrations.megatron.fp8 import CastParameters
+from ftrain.runtime.integrations.megatron.layout import OTHER_LAYOUT, ModelChunks
 from ftrain.runtime.integrations.megatron.objects import (
     SCHEDULED,
     SchedulerState,
@@ -29,9 +30,10 @@ from ftrain.runtime.integrations.megatron.objects import (
     is_tracker,
 )
 from ftrain.runtime.integrations.megatron.optimizer import WrappedOptimizer
+from ftrain.runtime.integrations.megatron.support import unwrapped
 from ftrain.runtime.integrations.versions import check_version
 from ftrain.runtime.state.optimizers.replication import Unequal
-from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters, groups_of
+from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup
 from ftrain.runtime.state.tensors.sharding import Holding, key_of, ranks_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState
@@ -64,6 +66,7 @@ class MegatronState(TrainingState):
         self._require_optimizers()
         self._slices = {id(s.parameter): s for one in self._wrapped.values() for s in one.slices}
         self._model_of = {id(p): m for m in self._chunks.values() for p in m.parameters()}
+        self._cast = CastParameters(list(self._chunks.values()), self._slices.values())
         super().__init__(
             models,
             {name: one for name, one in optimizers.items() if name not in self._wrapped},
@@ -79,6 +82,8 @@ class MegatronState(TrainingState):
         }
         self.objects |= self._schedulers
         self._step_hooks: list[Any] = [one.hooks() for one in self._wrapped.values()]
+        for hooks in self._step_hooks:
+            hooks.register_step_post_hook(lambda _: self._cast.updated())
         self._records = encode_tree({name: one.record() for name, one in self._chunks.items()})
         self._skeleton = b""
         self._trackers: list[tuple[TrackerState, Any]] = []  # loaded, until the loop starts
@@ -103,19 +108,26 @@ class MegatronState(TrainingState):
 
     def saves(self, optimizer: torch.optim.Optimizer) -> bool:
         """See :meth:`TrainingState.saves`."""
-        is_inner = any(one.inner is optimizer for one in self._slices.values())
+        is_inner = any(optimizer in one.torch_optimizers() for one in self._wrapped.values())
         return is_inner or super().saves(optimizer)
 
     def wrappers(self) -> list[Any]:
         """See :meth:`TrainingState.wrappers`."""
         leaves = [leaf for one in self._wrapped.values() for leaf in one.leaves]
         held = (o for o in self.objects.values() if isinstance(o, TrackerState | SchedulerState))
-        inner = (leaf.optimizer for leaf in leaves)
+        inner = (inner for one in self._wrapped.values() for inner in one.torch_optimizers())
         return [*self._given, *leaves, *inner, *(one.wrapped for one in held)]
 
     def topology(self, saved_names: Mapping[str, str] | None = None) -> str:
         """A digest that is equal on all ranks; :meth:`load_small` compares their parameters."""
         return hashlib.blake2b(encode_tree(self._first.sizes), digest_size=16).hexdigest()
+
+    def resize_obstacle(self) -> str:
+        """See :meth:`TrainingState.resize_obstacle`."""
+        for name, one in self._wrapped.items():
+            if one.has_scaled_state:
+                return f"{name} has state in float16 or FP8, with a scale for each rank's slice"
+        return super().resize_obstacle()
 
     def import_obstacle(self, model: str) -> str:
         """See :meth:`TrainingState.import_obstacle`."""
@@ -157,13 +169,18 @@ class MegatronState(TrainingState):
     def small(self, layout: StateLayout) -> dict[str, Any]:
         """See :meth:`TrainingState.small`."""
         small, wrapped = super().small(layout), self._wrapped.items()
-        small["groups"] |= groups_of({name: one.optimizer for name, one in wrapped})
+        small["groups"] |= {name: one.groups() for name, one in wrapped}
         small["partitioned"] = {
             "layout": self._skeleton,
             "values": {name: [part.values() for part in one.slices] for name, one in wrapped},
+            "scales": {name: one.scales() for name, one in wrapped if one.has_scaled_state},
         }
-        scales = {name: one.loss_scales() for name, one in wrapped}
-        return small | {"megatron": {"models": self._records, "loss_scales": scales}}
+        small["megatron"] = {
+            "models": self._records,
+            "loss_scales": {name: one.loss_scales() for name, one in wrapped},
+            "cast": None if self._quick else self._cast.state(),  # most quick ones are not saved
+        }
+        return small
 
     def _lay_out(self) -> StateLayout:
         layout, wrapped = super()._lay_out(), self._wrapped.values()
@@ -178,6 +195,10 @@ class MegatronState(TrainingState):
     def _path(self, model: str, inner: str, parameter: torch.Tensor) -> str:
         names = self._chunks[model].names if model in self._chunks else {}
         return super()._path(model, names.get(id(parameter), inner), parameter)
+
+    def _is_derived(self, parameter: torch.Tensor) -> bool:
+        model = self._model_of.get(id(parameter))
+        return model is not None and id(parameter) in model.cast
 
     def _find_holdings(self) -> dict[int, Holding]:
         found = super()._find_holdings()
@@ -203,7 +224,7 @@ class MegatronState(TrainingState):
         flat, part = parameter.detach().view(-1), self._slices.get(id(parameter))
         if not model.is_gathered_late(parameter):
             return flat
-        return flat[:0] if part is None else flat.narrow(0, part.start, part.main.numel())
+        return flat[:0] if part is None else part.of(flat)
 
     def _trained(self) -> set[int]:
         """An optimizer on another data-parallel rank may have all of a parameter."""
@@ -212,7 +233,7 @@ class MegatronState(TrainingState):
 
     def _watched(self) -> Sequence[torch.Tensor]:
         state = (tensor for one in self._slices.values() for tensor in one.elementwise().values())
-        return [*self._parameters, *state]
+        return [*filterfalse(self._is_derived, self._parameters), *state]
 
     # ---- restore
 
@@ -245,9 +266,12 @@ class MegatronState(TrainingState):
         for name, one in self._wrapped.items():
             one.require_fit(skeletons[name], small["megatron"]["loss_scales"][name])
         super().load_small(small, from_peer=from_peer)
+        saved = small["partitioned"]
         for name, one in self._wrapped.items():
-            one.load(self._names, skeletons[name], small["partitioned"]["values"][name])
+            one.load(self._names, skeletons[name], small["groups"][name], saved["values"][name])
+            one.load_scales(skeletons[name], saved.get("scales", {}).get(name))
         self._load_settings(small)
+        self._cast.expect(small["megatron"].get("cast"))
         trackers = (one for one in self.objects.values() if isinstance(one, TrackerState))
         self._trackers = [(one, one.state_dict()) for one in trackers]
 
@@ -259,10 +283,18 @@ class MegatronState(TrainingState):
         self._load_settings(small)
 
     def all_ranks_loaded(self) -> None:
-        """Gather the parameters that are gathered late: each rank has restored only its slice."""
+        """Make the copies that are not saved, and gather what each rank has only a slice of."""
+        models = self._chunks.values()
         with torch.no_grad():
-            for wrapper in (one for model in self._chunks.values() for one in model.overlapped):
-                wrapper.start_param_sync(force_sync=True)
+            for part in self._slices.values():
+                part.finish_load()
+            if any(model.has_fp8_parameters for model in models):
+                for one in self._wrapped.values():
+                    one.optimizer.quantize_and_sync_model_params_from_main_params()
+                self._cast.compare()
+            for model in models:
+                for wrapper in () if model.has_fp8_parameters else model.overlapped:
+                    wrapper.start_param_sync(force_sync=True)
 
     def _load_settings(self, small: Mapping[str, Any]) -> None:
         skeletons = decode_tree(small["partitioned"]["layout"])
@@ -293,12 +325,12 @@ class MegatronState(TrainingState):
     def _settings(self) -> dict[str, Any]:
         """The optimizers' groups without what training changes.  A run that began with Megatron's
         own checkpoint had other values of that in its set-up than a restart has."""
-        left_out = {"params", "step", *(SCHEDULED if self._schedulers else ())}
+        left_out = {"step", *(SCHEDULED if self._schedulers else ())}
         return {
             name: SimpleNamespace(
                 param_groups=[
                     {key: value for key, value in group.items() if key not in left_out}
-                    for group in one.optimizer.param_groups
+                    for group in one.groups()
                 ]
             )
             for name, one in self._wrapped.items()
@@ -316,6 +348,7 @@ class MegatronState(TrainingState):
             for wrapper in model.wrappers:
                 config = wrapper.ddp_config
                 sliced = config.use_distributed_optimizer or config.overlap_param_gather
+                sliced = sliced or config.fp8_param_gather
                 if sliced and wrapper.params_with_grad and id(wrapper) not in known:
                     raise SessionError(
                         f"{name} is trained by Megatron's distributed optimizer, which the Session "

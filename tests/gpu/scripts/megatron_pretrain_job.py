@@ -1,6 +1,5 @@
 """A GPT for ``megatron.training.pretrain()``, with Megatron's arguments and without ftrain."""
 
-import os
 import time
 from functools import partial
 from pathlib import Path
@@ -22,50 +21,25 @@ from megatron.training.arguments import parse_and_validate_args
 from megatron.training.callbacks import Callback
 from megatron.training.global_vars import set_run_config
 from megatron.training.losses import build_loss_func
-
-
-class Tokens(torch.utils.data.Dataset):
-    def __init__(self, samples, seed):
-        generator = torch.Generator().manual_seed(seed)
-        shape = (samples, args.seq_length + 1)
-        self.tokens = torch.randint(args.vocab_size, shape, generator=generator)
-
-    def __len__(self):
-        return len(self.tokens)
-
-    def __getitem__(self, index):
-        tokens = self.tokens[index]
-        positions, mask = torch.arange(args.seq_length), torch.ones(args.seq_length)
-        return {
-            "tokens": tokens[:-1],
-            "labels": tokens[1:],
-            "position_ids": positions,
-            "loss_mask": mask,
-        }
+from megatron_steps import Tokens, is_nan, wait_if_asked
 
 
 def datasets(samples, vp_stage=None):
-    return [Tokens(256, seed) for seed in range(3)]
+    return [Tokens(args.seq_length, args.vocab_size, seed) for seed in range(3)]
 
 
 def forward_step(batches, model):
-    """The loss of step N is NaN if the file ``nan-N`` exists."""
     batch = {key: value.cuda() for key, value in next(batches).items()}
     mask = torch.ones(1, 1, args.seq_length, args.seq_length, device="cuda").triu(1).bool()
     losses = model(batch["tokens"], batch["position_ids"], mask, labels=batch["labels"])
-    if Path(f"nan-{get_train_state().iteration}").exists():
+    if is_nan(get_train_state().iteration):
         batch["loss_mask"] *= torch.nan
     return losses, partial(build_loss_func(get_run_config()), batch["loss_mask"])
 
 
 class Waiting(Callback):
-    """Waits in step N while the file ``wait-N`` exists."""
-
     def on_train_step_start(self, context):
-        if (request := Path(f"wait-{context.train_state.iteration}")).exists():
-            Path(f"{request}-{args.rank}").write_text(str(os.getppid()))
-        while request.exists():
-            time.sleep(0.02)
+        wait_if_asked(context.train_state.iteration)
 
 
 class StageGenerators(Callback):

@@ -4,11 +4,17 @@
 ``tracker_left_out``: a bare model with a torch optimizer, for ``ftrain launch``.
 """
 
+import hashlib
+import io
 import json
 import os
 import sys
+from contextlib import redirect_stderr
 from pathlib import Path
+from unittest import mock
 
+import megatron_stand_ins
+import te_kernels
 import torch
 from megatron.core import parallel_state, tensor_parallel
 from megatron.core.distributed import (
@@ -25,13 +31,31 @@ from megatron.core.transformer.module import Float16Module
 from megatron_stand_ins import te
 
 import ftrain
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.extensions.diagnosis.replicas import replica_digest
+from ftrain.runtime.integrations.megatron.state import MegatronState
 from ftrain.runtime.session import driven
 
 STEPS, RANK = 6, int(os.environ["RANK"])
 BF16 = {"bf16": True, "params_dtype": torch.bfloat16}
 FP16 = {"fp16": True, "params_dtype": torch.float16}
 OVERLAP = {"overlap_grad_reduce": True, "overlap_param_gather": True, "bucket_size": 1000}
+AWARE = {"use_precision_aware_optimizer": True}
+OFFLOAD = {**AWARE, "optimizer_cpu_offload": True, "optimizer_offload_fraction": 1.0}
+HALF = {**OFFLOAD, "optimizer_offload_fraction": 0.5}
+MOMENTS = {"exp_avg_dtype": torch.bfloat16, "exp_avg_sq_dtype": torch.bfloat16}
+SCALED = {"main_params_dtype": torch.float16, "exp_avg_dtype": torch.uint8}
+FP8 = {"fp8_param_gather": True}
+REUSE = {"reuse_grad_buf_for_mxfp8_param_ag": True}
+SETTINGS = {
+    "remainders": {"optimizer": AWARE | MOMENTS, "ddp": OVERLAP},
+    "scaled": {"optimizer": AWARE | SCALED},
+    "offload": {"optimizer": OFFLOAD},
+    "half": {"optimizer": HALF | {"overlap_cpu_optimizer_d2h_h2d": True}, "ddp": OVERLAP},
+    "half in fp32": {"optimizer": HALF, "precision": {}},
+    "fp8": {"optimizer": {"fp8_recipe": "tensorwise"}, "ddp": FP8 | OVERLAP},
+    "mxfp8": {"optimizer": AWARE | MOMENTS | REUSE | {"fp8_recipe": "mxfp8"}, "ddp": FP8 | REUSE},
+}
 
 
 class Scaled(te.Layer):
@@ -43,25 +67,27 @@ class Scaled(te.Layer):
         return self.quantize(self.inner(hidden))
 
 
-def gpt(precision, *, seed=0, graphs=False):
+def gpt(precision, *, seed=0, graphs=False, fp8_recipe=None):
     torch.manual_seed(0)
     tensor_parallel.model_parallel_cuda_manual_seed(
         seed, use_cudagraphable_rng=graphs, force_reset_rng=True
     )
     config = TransformerConfig(num_layers=1, hidden_size=16, num_attention_heads=2, **precision)
     model = GPTModel(config, get_gpt_layer_local_spec(), vocab_size=32, max_sequence_length=4)
+    config.fp8_param, config.fp8_recipe = fp8_recipe is not None, fp8_recipe
     model.decoder.final_layernorm = Scaled(model.decoder.final_layernorm)
     return Float16Module(config, model.cuda()) if precision else model.cuda()
 
 
-def build(precision=BF16, *, distributed=True, ddp=None, decay=100, **options):
-    model, both = gpt(precision, **options), {"use_distributed_optimizer": distributed}
+def build(precision=BF16, *, distributed=True, ddp=None, decay=100, optimizer=None, **options):
+    settings, both = optimizer or {}, {"use_distributed_optimizer": distributed}
+    model = gpt(precision, fp8_recipe=settings.get("fp8_recipe"), **options)
     model = DistributedDataParallel(
         model.config, DistributedDataParallelConfig(**both, **ddp or {}), model
     )
     # The loss scale begins too high, so that updates are dropped before and after the resume.
     scale = {"initial_loss_scale": 2.0**19, "hysteresis": 1, "loss_scale_window": 2}
-    config = OptimizerConfig(lr=0.01, min_lr=0, **both, **precision, **scale)
+    config = OptimizerConfig(lr=0.01, min_lr=0, **both, **precision, **scale, **settings)
     optimizer = get_megatron_optimizer(config, [model])
     scheduler = OptimizerParamScheduler(
         optimizer, 0, 0.01, 0, 1, decay, "cosine", 0, 0.1, 100, "linear", False
@@ -88,7 +114,7 @@ def train(steps, model, optimizer, scheduler):
             scheduler.step(1)
     if model.ddp_config.overlap_param_gather:
         model.start_param_sync(force_sync=True)
-    weights = torch.cat([one.detach().flatten() for one in model.parameters()]).tolist()
+    weights = torch.cat([one.detach().float().flatten() for one in model.parameters()]).tolist()
     return [weights, optimizer.param_groups[0]["lr"], optimizer.get_loss_scale().item()]
 
 
@@ -106,6 +132,96 @@ def resumed(name, **options):
     objects = build(**options)
     tracker = tensor_parallel.get_cuda_rng_tracker()
     return protected(name, STEPS, objects, rng=tracker) | {"expected": expected}
+
+
+def digest(optimizer):
+    """Of the tensors that the optimizer's kernels update, and of their step counts."""
+    inner = optimizer.optimizer
+    hasher = hashlib.sha1()
+    for one in getattr(inner, "sub_optimizers", [inner]):
+        for group in one.param_groups:
+            for parameter in group["params"]:
+                state = {"step": group.get("step"), **one.state[parameter], "": parameter}
+                scales = getattr(one, "_scales", {}).get(parameter, {})
+                for key, value in sorted(state.items()):
+                    value = torch.as_tensor(value).detach().float()
+                    hasher.update(repr((key, value.tolist(), scales.get(key))).encode())
+    return hasher.hexdigest()
+
+
+def training_state(objects):
+    model, optimizer = {"model": objects["model"][0]}, {"optimizer": objects["optimizer"]}
+    return MegatronState(model, optimizer, {"scheduler": objects["scheduler"]}, RANK, 2)
+
+
+def copied_state(state):
+    """Returns a function that restores it.  A Session writes no checkpoint of step 0."""
+    tensors, small = state.describe()
+    values = {one.name: one.tensor.clone() for one in tensors}
+    encoded, random = encode_tree(small), torch.cuda.get_rng_state()
+
+    def restore(into):
+        into.load_small(decode_tree(encoded, into.device))
+        for one in into.unfilled():
+            one.tensor.copy_(values[one.name])
+        into.finish_load()
+        into.all_ranks_loaded()
+        torch.cuda.set_rng_state(random)
+
+    return restore
+
+
+def restored_runs(name, options):
+    """Restored objects begin with other weights, so all that counts has to be restored."""
+
+    def result(trained, objects):
+        return [trained, digest(objects["optimizer"])]
+
+    objects = build(**options)
+    results = [result(train(range(2), **objects), objects)]
+    protected(name, 1, build(**options))
+    objects = build(**options, seed=1)
+    results.append(result(protected(name, 2, objects)["found"], objects))
+    restore = copied_state(training_state(build(**options)))
+    objects = build(**options, seed=1)
+    state = training_state(objects)
+    for _ in range(2):
+        restore(state)
+        results.append(result(train(range(2), **objects), objects))
+    return results
+
+
+def other_cast():
+    """What a resume prints if the cast gives other values than in the saved run."""
+    objects = build(**SETTINGS["fp8"])
+    with (
+        mock.patch.object(te_kernels, "compute_amax", lambda values, amax: amax.fill_(7)),
+        redirect_stderr(io.StringIO()) as printed,
+    ):
+        protected("fp8", 3, objects)
+    return printed.getvalue()
+
+
+def host_bytes():
+    """For each element of the rank's slices, once a Session is made and before any step."""
+    objects = build(**SETTINGS["offload"])
+    saved = [one.tensor for one in training_state(objects).expected() if one.tensor.is_cpu]
+    hybrid = objects["optimizer"].optimizer
+    elements = sum(one.numel() for one in hybrid.param_to_inner_param)
+    parts = {"saved": saved, "gradients": hybrid.cpu_copy_map_grad.values()}
+    return {name: sum(one.nbytes for one in part) / elements for name, part in parts.items()}
+
+
+def refused_settings():
+    frozen = build(**SETTINGS["fp8"])
+    frozen["model"][0].module.module.decoder.layers[0].mlp.linear_fc1.weight.requires_grad_(False)
+    delayed = build(optimizer=AWARE | {"fp8_recipe": "delayed"}, ddp=FP8)
+    return {
+        "frozen": refusal(frozen),
+        "delayed": refusal(delayed),
+        "not offloaded": refusal(build(), "offload"),
+        "other slices": refusal(build(**SETTINGS["scaled"], ddp=OVERLAP), "scaled"),
+    }
 
 
 def refusal(objects, name="refused", **changed):
@@ -137,14 +253,14 @@ def cases():
     }
     objects = build(ddp=OVERLAP)
     results["inner"] = refusal(objects, optimizer=objects["optimizer"].optimizer)
-    objects["optimizer"].config.optimizer_cpu_offload = True  # to build it takes Transformer Engine
-    results["offloaded"] = refusal(objects)
     results["schedule"] = refusal(build(ddp=OVERLAP, decay=10), "overlapped")
     shorter = build(decay=10)  # also without the overlap, which is no part of the layout
     _, rate, _ = protected("overlapped", STEPS, shorter, override_hyperparameters=True)["found"]
     expected = build(decay=10)
     expected["scheduler"].step(STEPS)
     results["rates"] = rate, expected["optimizer"].param_groups[0]["lr"]
+    results["settings"] = {name: restored_runs(name, one) for name, one in SETTINGS.items()}
+    results |= {"other cast": other_cast(), "host bytes": host_bytes(), **refused_settings()}
     Path(f"cases-{RANK}.json").write_text(json.dumps(results))
 
 
@@ -159,6 +275,7 @@ def tracker_left_out():
 
 
 os.environ[te.CONSENT] = "1"
+megatron_stand_ins.install()
 sys.modules[te.GUARD] = te
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 torch.distributed.init_process_group("nccl")

@@ -152,6 +152,8 @@ def _error_and_change(
     old, new = first.double(), second.double()
     if first.dtype.is_floating_point:
         rounding = 2 * torch.finfo(first.dtype).eps * old.abs()
+    elif first.dtype is torch.int16:  # the low bits of FusedAdam's master weights wrap around
+        rounding = torch.tensor(float(2**16))
     else:
         rounding = torch.tensor(float(first.dtype in (torch.int8, torch.uint8)))  # quantized
     error = ((new - old).abs() - rounding).clamp(min=0).nan_to_num(0.0)  # NaN: equal infinities

@@ -1,130 +1,47 @@
 """Megatron under ftrain ends with the bits of torchrun's run, and of its own resume."""
 
 import json
-import os
 import re
 import shlex
 import shutil
-import signal
-import subprocess
-import sys
-from unittest import mock
 
 import pytest
-import torch
 from launching import Launch
-from locations import GPU_SCRIPTS
-from resume_runs import DELAYS, TIMEOUT_S, until
-from torch.distributed.checkpoint import FileSystemReader, TensorStorageMetadata, load
+from megatron_runs import (
+    GPT,
+    PRETRAIN,
+    SESSION,
+    as_own,
+    attached,
+    exported,
+    finish,
+    lose_node_in,
+    metrics,
+    own,
+    rank_logs,
+    stop_in,
+    torchrun,
+)
+from resume_runs import TIMEOUT_S
 
 from ftrain.checkpoint.catalogue import catalogue
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.launch.cli.commands import main
-from ftrain.launch.reporting.status import read_status
 
 pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore:torch.distributed is disabled"),
 ]
 
-PRETRAIN, SESSION = (GPU_SCRIPTS / f"megatron_{n}_job.py" for n in ("pretrain", "session"))
-# The stand-ins of docs/reference/support.md. These make Megatron's fused functions eager.
-VARIABLES = {"TORCHDYNAMO_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
-SHORT_DELAYS = DELAYS | {"EMULATED_GPU_DELAY_S": "0.003"}  # a step has thousands of kernels
-KERNELS = """--transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion
-    --no-masked-softmax-fusion --no-rope-fusion --no-bias-swiglu-fusion"""
-GPT = f"""{KERNELS} --num-layers 2 --hidden-size 16 --ffn-hidden-size 16 --num-attention-heads 2
-    --seq-length 4 --max-position-embeddings 4 --tokenizer-type NullTokenizer --vocab-size 32
-    --make-vocab-size-divisible-by 8 --swiglu --hidden-dropout 0.1 --attention-dropout 0.1 --bf16
-    --use-distributed-optimizer --dist-ckpt-optim-fully-reshardable --lr 1e-2 --lr-warmup-iters 2
-    --lr-decay-style cosine --min-lr 1e-3 --micro-batch-size 1 --global-batch-size 4
-    --num-workers 0 --eval-iters 1 --eval-interval 4 --log-interval 1 --save own --load own
-    --save-interval 100""".split()
 EXPERTS = shlex.split("""--num-layers 4 --pipeline-model-parallel-size 2 --train-iters 12
     --num-layers-per-virtual-pipeline-stage 1 --num-experts 4 --expert-model-parallel-size 2
     --moe-layer-freq [0,1,0,1] --moe-token-dispatcher-type alltoall --disable-bias-linear
     --moe-router-enable-expert-bias --moe-router-score-function sigmoid --save-interval 4
     --overlap-grad-reduce --overlap-param-gather --exit-signal-handler""")
 CASES = "overlapped", "fp16", "fp32", "unequal"
+SETTINGS = "remainders", "scaled", "offload", "half", "half in fp32", "fp8", "mxfp8"
 SHORT = ["--train-iters", "8", "--global-batch-size", "2"]
 PIPELINE = [*SHORT, "--pipeline-model-parallel-size", "2"]
 TENSOR = [*SHORT, "--tensor-model-parallel-size", "2"]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _warm(warm_imports):
-    with mock.patch.dict(os.environ, VARIABLES), warm_imports("megatron_caches"):
-        yield
-
-
-def torchrun(folder, ranks, script, *arguments):
-    """What it printed."""
-    folder.mkdir(exist_ok=True)
-    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
-    command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
-    with (
-        (folder / "torchrun.log").open("w") as log,
-        subprocess.Popen([*command, script, *arguments], cwd=folder, stdout=log, stderr=log) as one,
-    ):
-        try:
-            assert one.wait(TIMEOUT_S) == 0, (folder / "torchrun.log").read_text()
-        finally:
-            one.terminate()
-    return (folder / "torchrun.log").read_text()
-
-
-def attached(folder, arguments, *tokens, **harness):
-    """Diagnosis compares the replicas in every step, and must find no difference."""
-    tokens = "--attach", "launch.threads_per_rank=1", "detection.digest_every_steps=1", *tokens
-    tokens += ("recovery.keep=[Counting.count]",)
-    return Launch(
-        folder, *tokens, script=PRETRAIN, arguments=[*GPT, *arguments], env=SHORT_DELAYS, **harness
-    )
-
-
-def finish(launch, code=0):
-    assert launch.wait(TIMEOUT_S) == code
-    for complaint in ("carry over", "may differ", "is not saved", "not registered", "changed"):
-        assert not [line for line in launch.messages if complaint in line]
-
-
-def waiting(launch, step, rank):
-    """The pid of the rank's agent, once the rank waits in this step."""
-    path = launch.folder / f"wait-{step}-{rank}"
-    return int(until(launch, lambda: path.exists() and path.read_text()))
-
-
-def has_parity(launch, step):
-    nodes = read_status(launch.run_dir).nodes
-    return {rank.parity_step for node in nodes for rank in node.ranks} == {step}
-
-
-def own(folder, step):
-    """The tensors of Megatron's checkpoint: weights, master weights and optimizer state."""
-    reader = FileSystemReader(folder / "own" / f"iter_{step:07d}")
-    state = {
-        key: torch.empty(one.size, dtype=one.properties.dtype)
-        for key, one in reader.read_metadata().state_dict_metadata.items()
-        if isinstance(one, TensorStorageMetadata)
-    }
-    load(state, storage_reader=reader, no_dist=True)
-    assert "optimizer.state.exp_avg_sq.embedding.word_embeddings.weight" in state
-    return listed(state)
-
-
-def listed(tensors):
-    return {key: one.tolist() for key, one in tensors.items()}
-
-
-def metrics(*texts):
-    """Each step's samples, learning rate, loss and gradient norm, and the validation losses."""
-    steps = r"iteration +(\d+)/.*samples: +(\d+).*rate: (\S+).*lm loss: (\S+).*grad norm: (\S+)"
-    losses = r"loss at iteration (\d+) ([a-z ]*)\| lm loss value: (\S+)"
-    return {one for text in texts for kind in (steps, losses) for one in re.findall(kind, text)}
-
-
-def rank_logs(launch):
-    return "".join(path.read_text() for path in sorted(launch.run_dir.glob("logs/*/*/*/*.log")))
 
 
 @pytest.fixture(scope="module")
@@ -138,18 +55,8 @@ def experts(tmp_path_factory):
     kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:1}]"
     saving = "launch.stop_grace_s=120", "checkpoint.every_steps=100"  # none with Megatron's
     with attached(folder, EXPERTS, *nodes, kill, *saving) as first:
-        agent = [waiting(first, 10, rank) for rank in range(4)][-1]
-        until(first, lambda: has_parity(first, step=9))
-        (folder / "wait-10-0").unlink()
-        os.kill(agent, signal.SIGKILL)
-        until(first, lambda: len(first.events("formation")) == 3)
-        waiting(first, 10, 0)
-        # A stop that comes before all nodes have reported their first step only ends the start.
-        until(first, lambda: first.events("phase")[-1]["data"]["phase"] == "running")
-        first.popen.terminate()
-        until(first, lambda: "stopping" in first.shown)
-        (folder / "wait-10").unlink()
-        finish(first, 75)
+        lose_node_in(first, 10, ranks=4, parity_step=9)
+        stop_in(first, 10)
     with attached(folder, EXPERTS, *nodes, settings=()) as second:
         finish(second)
     return folder, printed, first, second
@@ -192,14 +99,8 @@ def test_callbacks_continue_and_only_a_new_launch_resets_the_exit_duration(exper
 @pytest.mark.gpus(4)
 def test_an_export_has_the_whole_tensors_of_megatrons_checkpoint(experts):
     folder, *_ = experts
-    export = "checkpoints", "export", "--to=torch", "--all", f"{folder}/run", f"{folder}/all.pt"
-    assert main(export) == 0
-    state = torch.load(folder / "all.pt", weights_only=True)
-    found = listed(state["model"])
+    found = as_own(exported(folder, "--all"))
     assert any(name.endswith("router.expert_bias") for name in found)  # a buffer
-    for name, values in state["optimizer"]["state"].items():
-        values["param"] = values.pop("master")
-        found |= listed({f"optimizer.state.{key}.{name}": one for key, one in values.items()})
     assert found == own(folder / "plain", 12)
 
 
@@ -297,6 +198,32 @@ def test_a_session_resumes_exactly(cases, case):
 
 @pytest.mark.end_to_end
 @pytest.mark.gpus(2)
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_the_optimizers_kernels_get_the_restored_state(cases, setting):
+    """From step 1, from step 0, and from step 0 into objects that have trained since."""
+    for results in cases[-1]:
+        expected, *found = results["settings"][setting]
+        assert found == [expected] * 3
+
+
+@pytest.mark.end_to_end
+@pytest.mark.gpus(2)
+def test_the_check_names_fp8_parameters_that_are_cast_differently(cases):
+    _, printed, results = cases
+    for one in results:
+        assert "the FP8 parameters as cast from the master weights" in one["other cast"]
+    assert "FP8 parameters as cast" not in printed
+
+
+@pytest.mark.end_to_end
+@pytest.mark.gpus(2)
+def test_offloaded_state_is_allocated_and_in_the_snapshot_before_the_memory_plan(cases):
+    for results in cases[-1]:
+        assert results["host bytes"] == {"saved": 12, "gradients": 4}  # for each element
+
+
+@pytest.mark.end_to_end
+@pytest.mark.gpus(2)
 def test_only_true_replicas_are_compared_and_stored_once(cases):
     folder, printed, results = cases
     digests = {case: [one[case]["digest"] for one in results] for case in CASES}
@@ -316,7 +243,12 @@ def test_only_true_replicas_are_compared_and_stored_once(cases):
 def test_a_session_refuses_what_it_would_not_save_and_follows_a_new_schedule(cases):
     results = cases[-1][0]
     assert re.match("SessionError: .* pass what get_megatron_optimizer", results["inner"])
-    assert re.match("SessionError: .* leave out --optimizer-cpu-offload", results["offloaded"])
+    assert re.match("UnsupportedError: .* frozen FP8 parameters", results["frozen"])
+    assert re.match("UnsupportedError: .* as with delayed scaling", results["delayed"])
+    assert re.match(
+        "StateError: .* was offloaded to the CPU in the saved", results["not offloaded"]
+    )
+    assert re.match("RestoreLimitError: .* a scale for each rank's slice", results["other slices"])
     assert re.match(r"StateError: .*\(lr_decay_steps from 100 to 10\)", results["schedule"])
     assert results["rates"][0] == results["rates"][1]
 

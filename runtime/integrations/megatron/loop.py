@@ -1,0 +1,302 @@
+"""What the adapters for Megatron-LM and Megatron-Bridge share: their loops have the same shape.
+
+A step ends when the trainer has decided whether to exit, so it includes the logging, the evaluation
+and the checkpoint that follow its update.  The loaders continue from the consumed samples.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ftrain.checkpoint.formats.codec import decode_tree
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import NumericsError
+from ftrain.comms.protocol.messages import FailureKind
+from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.own_steps import own_step
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.integrations import trainer_work
+from ftrain.runtime.integrations.interface import Attachment
+from ftrain.runtime.integrations.pauses import small_parts
+from ftrain.runtime.session import driven
+from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.snapshot.protocol.schedule import crossed
+
+Call = Callable[..., Any]
+
+
+class LoopAdapter(ABC):
+    """Drives a Session's steps from one call of a trainer's ``pretrain()``.
+
+    A subclass calls :meth:`_hook_loop` before the trainer's set-up, :meth:`_open_session` once the
+    model is built and loaded, and :meth:`_call_hooked` to run the trainer.
+    """
+
+    _trainer: Any  # the module with the loop
+    _checkpoints: Any  # the module that writes the trainer's own
+    _callbacks: Any  # the trainer's manager of them
+    _loop: _LoopState
+    _lifecycle: StepLifecycle
+
+    def __init__(self, attachment: Attachment) -> None:
+        self._attachment = attachment
+        self._config: Any = None  # once it is called
+        self._is_open = False  # from the Session's creation until the call ends
+        self._after_update = ExitStack()
+        self._stop: SystemExit | None = None
+
+    # ---- where the two trainers differ
+
+    @abstractmethod
+    def start_time(self) -> float:
+        """The Unix time from which the trainer counts its exit duration."""
+
+    @abstractmethod
+    def set_start_time(self, start_time: float) -> None:
+        """Set :meth:`start_time` to that of the launch's first process."""
+
+    @property
+    @abstractmethod
+    def _iteration(self) -> int:
+        """The trainer's count of its finished iterations."""
+
+    @abstractmethod
+    def _may_end_late(self) -> bool:
+        """Whether the loop may end without a call of ``checkpoint_and_decide_exit``."""
+
+    @abstractmethod
+    def _skipped_result(self) -> tuple[Any, ...]:
+        """What ``train_step`` returns after an overflow."""
+
+    @abstractmethod
+    def _save_now(self) -> None:
+        """Write the trainer's own checkpoint."""
+
+    @abstractmethod
+    def _wait_for_saves(self) -> None:
+        """Complete the trainer's asynchronous checkpoints."""
+
+    def _resume(self, train_state: Any) -> None:
+        """After a restore: set what else the trainer's own load would have set."""
+        self._trainer.update_num_microbatches(train_state.consumed_train_samples)
+
+    def _batches_in_step(self) -> int:
+        """How often a step draws from the training loader."""
+        return int(self._trainer.get_num_microbatches())
+
+    # ---- before the loop
+
+    def _hook_loop(self, patches: Patches) -> None:
+        patches.wrap(self._trainer, "train_step", self._train_step)
+        patches.wrap(self._trainer, "evaluate_and_print_results", self._evaluate)
+        patches.wrap(self._trainer, "save_checkpoint_and_time", self._save)
+        patches.wrap(self._trainer, "checkpoint_and_decide_exit", self._end_iteration)
+
+    def _call_hooked(self, call: Callable[[], Any]) -> Any:
+        try:
+            with self._after_update:
+                return call()
+        except SystemExit as error:  # after a stop, the trainer's code is 0
+            raise self._stop or error from None
+        finally:
+            self._is_open = False
+
+    def _open_session(self, model: Any, optimizer: Any, scheduler: Any, train_state: Any) -> None:
+        """Create the Session, before any callback or loader reads the iteration."""
+        self._loop = _LoopState(self, self._callbacks, self._attachment.driver.environment)
+        session = self._attachment.session(
+            model=model,
+            optimizer=optimizer,
+            scheduler=scheduler,
+            total_steps=self._config.train.train_iters,
+            train_state=train_state,
+            trainer=self._loop,
+        )
+        self._is_open = True
+        # After the program's own.  They can't be removed, so they test ``_is_open``.
+        self._callbacks.register("on_train_start", self._start)
+        self._callbacks.register("on_train_end", self._finish)
+        self._lifecycle = lifecycle = driven(session)
+        lifecycle.skips.batches_of = lambda step: self._batches_in_step()
+        ends_late = self._may_end_late()
+        lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: ends_late)
+        if lifecycle.run.random is None:  # a new run counts on from the trainer's own checkpoint
+            lifecycle.start_counting_at(self._iteration)
+        else:
+            self._resume(train_state)
+            self._warn_of_later_checkpoint()
+
+    def _warn_of_later_checkpoint(self) -> None:
+        """Warn in a new launch, which may follow training without ftrain; not in a restart."""
+        folder, saved = self._config.checkpoint.save, 0
+        if folder and not self._attachment.driver.environment.restart_count:
+            newest = Path(self._checkpoints.get_checkpoint_tracker_filename(folder))
+            with suppress(OSError, ValueError):
+                saved = int(newest.read_text())
+        if saved > self._iteration:
+            notice(
+                f"Megatron's checkpoint in {folder} is of iteration {saved}, but this run "
+                f"continues from its own step {self._iteration}, and will save there again. To "
+                "continue from that checkpoint, stop now, and load it in a launch with a new "
+                "--run-dir"
+            )
+
+    def _train(self, original: Call, *arguments: Any, **named: Any) -> Any:
+        """A failure may have interrupted the final checkpoint, which the trainer may leave out."""
+        complete = self._lifecycle.run.finished and self._attachment.will_resume()
+        result = original(*arguments, **named)
+        if complete:
+            self._save_unless_saved()
+        return result
+
+    def _start(self, _: Any) -> None:
+        if not self._is_open:
+            return
+        self._loop.loop_started(self._lifecycle.run.training.device)
+        self._lifecycle.begin_step(lambda: None)
+
+    # ---- steps
+
+    def _train_step(
+        self, original: Call, step_function: Any, data: Any, *rest: Any, **named: Any
+    ) -> Any:
+        lifecycle = self._lifecycle
+        self._count_skipped()
+        if lifecycle.skipping:
+            self._discard_batches(data)
+            result = self._skipped_result()
+        else:
+            losses, _, _, rejected, *_ = result = original(step_function, data, *rest, **named)
+            if rejected and lifecycle.generation.environment.config.numerics.enabled:
+                lifecycle.guard.roll_back(self._rejection())
+            if losses:  # only the last stage has them
+                lifecycle.logged["loss"] = losses.get("lm loss", next(iter(losses.values())))
+        self._after_update.enter_context(lifecycle.in_phase(Phase.DECLARED))
+        return result
+
+    def _count_skipped(self) -> None:
+        """The trainer passes over its ``iterations_to_skip`` without calling a hook."""
+        lifecycle, iteration = self._lifecycle, self._iteration
+        while lifecycle.in_step_body and lifecycle.run.own_step < iteration:
+            lifecycle.skips.counted(lifecycle.run.step + 1, stepped=False, skipped=True)
+            lifecycle.end_step()
+            lifecycle.begin_step(lambda: None)
+
+    def _discard_batches(self, data: Any) -> None:
+        for batches in data if isinstance(data, list) else [data]:
+            for _ in range(self._batches_in_step() if batches is not None else 0):
+                next(batches)
+
+    def _rejection(self) -> NumericsError:
+        """The trainer would now exit, so that its user repeats the step on other GPUs."""
+        step, machine = self._lifecycle.run.step, self._trainer.get_rerun_state_machine()
+        call = machine.failed_validation_call if machine.rerun_requested else None
+        why = f": {call.caller.message}" if call else " on another rank"
+        text = f"Megatron's result validation has rejected step {own_step(step)}{why}"
+        return NumericsError(text, FailureKind.NON_FINITE, step, origin=call is not None)
+
+    def _evaluate(self, original: Call, *arguments: Any, **named: Any) -> Any:
+        self._lifecycle.guard.check_state()
+        return trainer_work.evaluate(self._lifecycle, partial(original, *arguments, **named))
+
+    def _save(self, original: Call, *arguments: Any, **named: Any) -> Any:
+        self._lifecycle.guard.check_state()
+        return trainer_work.save(self._lifecycle, partial(original, *arguments, **named))
+
+    def _end_iteration(self, original: Call, *arguments: Any, **named: Any) -> bool:
+        """Whether the trainer is to exit."""
+        exits, lifecycle = original(*arguments, **named), self._lifecycle
+        self._after_update.close()  # hangs are detected again
+        trainer_work.prepare_for(lifecycle, _next_step(self._config, self._iteration + 1))
+        lifecycle.end_step()
+        if exits:
+            return True
+        try:
+            lifecycle.begin_step(lambda: None)
+        except SystemExit as stop:  # the trainer completes its checkpoints and logs first
+            self._stop = stop
+            if self._config.train.exit_signal_handler:
+                self._save_unless_saved()
+        return self._stop is not None
+
+    # ---- after the loop
+
+    def _finish(self, _: Any) -> None:
+        if not self._is_open:
+            return
+        lifecycle = self._lifecycle
+        self._after_update.close()
+        self._count_skipped()
+        lifecycle.abandon_step()
+        lifecycle.finish(paused=not lifecycle.run.finished)
+
+    def _save_unless_saved(self) -> None:
+        folder, checkpoints = self._config.checkpoint.save, self._checkpoints
+        if not folder:
+            return
+        self._wait_for_saves()
+        newest = checkpoints.get_checkpoint_tracker_filename(folder)
+        saved = checkpoints.read_metadata(newest)[0] if checkpoints.checkpoint_exists(folder) else 0
+        if saved != self._iteration:
+            self._save_now()
+
+
+def _next_step(config: Any, iteration: int) -> trainer_work.NextStep:
+    """As the trainer will decide after the update of ``iteration``, which counts from 1."""
+
+    def is_due(every: int | None) -> bool:
+        return crossed(every or 0, iteration - 1, iteration)
+
+    saving = config.checkpoint
+    saves = is_due(saving.save_interval) or is_due(saving.non_persistent_save_interval)
+    evaluates = is_due(config.validation.eval_interval)
+    return trainer_work.NextStep(evaluates, saves and bool(saving.save))
+
+
+class _LoopState:
+    """What ``pretrain()`` keeps outside its checkpoints: the callbacks' ``user_state``, and the
+    time from which its exit duration counts, which a restart must not reset."""
+
+    position = attributes = None  # the loaders save nothing, and there is no subclass
+
+    def __init__(self, adapter: LoopAdapter, callbacks: Any, environment: RankEnvironment) -> None:
+        self._adapter, self._callbacks, self._environment = adapter, callbacks, environment
+        self._saved: dict[str, bytes] = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        named = {key: one for key, one in self._callbacks.user_state.items() if type(key) is str}
+        return {
+            "launch": launch_of(self._environment),
+            "start_time": self._adapter.start_time(),
+            "user_state": small_parts(named),
+        }
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        if not is_later_launch(self._environment, saved["launch"]):
+            self._adapter.set_start_time(saved["start_time"])
+        self._saved = saved["user_state"]
+
+    def loop_started(self, device: torch.device) -> None:
+        """Restore ``user_state``, after the start-of-training callbacks have reset it."""
+        for key, encoded in self._saved.items():
+            self._callbacks.user_state[key] = decode_tree(encoded, device)
+
+    def watched(self) -> list[tuple[Any, bool]]:
+        """The program's callbacks, for the restart check and ``recovery.keep``; none is saved."""
+        manager = self._callbacks
+        calls = (call for event in sorted(manager.events) for call in manager.list_callbacks(event))
+        owners = [
+            *(getattr(call, "__self__", call) for call in calls),
+            *manager.user_state.values(),
+        ]
+        distinct = {id(one): one for one in owners if not isinstance(one, LoopAdapter)}
+        return [(one, False) for one in distinct.values()]
