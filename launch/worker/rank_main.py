@@ -254,7 +254,9 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head = "resize", f"{damage} ({head})"
     update = None
     if kind == "exception" or isinstance(error, NumericsError):
-        step, update = entry.failed_update(None if kind == "exception" else step)
+        # This may ask a trainer that has shut down.  The script's own error is the one to report.
+        with contextlib.suppress(Exception):
+            step, update = entry.failed_update(None if kind == "exception" else step)
     more = {"step": step, "origin": origin, "update": msgspec.to_builtins(update)}
     if kind == "exception":
         more["samples"] = failed_samples(error)

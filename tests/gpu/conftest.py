@@ -10,6 +10,7 @@ EMULATED = "EMULATED_GPU_BUILD" in os.environ
 # These files take about a minute or more. They start first, so that no worker is left with one.
 LONG_FILES = (
     "test_megatron",
+    "test_bridge",
     "test_gpu_diagnosis",
     "test_resume_torch",
     "test_gpu_accelerate_launch",

@@ -73,7 +73,7 @@ class CastParameters:
 
     @torch.no_grad()
     def _checksum(self) -> torch.Tensor:
-        """Of the values, not of the bytes: the scales have padding that nothing initializes."""
+        """The values' checksum.  The bytes would include the scales' uninitialized padding."""
         sums = []
         for one in self._slices:
             parameter = one.parameter

@@ -53,6 +53,8 @@ class LoopAdapter(ABC):
         self._is_open = False  # from the Session's creation until the call ends
         self._after_update = ExitStack()
         self._stop: SystemExit | None = None
+        # Of the newest step.  After an error, Bridge destroys the object that could tell.
+        self._batches = 1
 
     # ---- where the two trainers differ
 
@@ -126,7 +128,7 @@ class LoopAdapter(ABC):
         self._callbacks.register("on_train_start", self._start)
         self._callbacks.register("on_train_end", self._finish)
         self._lifecycle = lifecycle = driven(session)
-        lifecycle.skips.batches_of = lambda step: self._batches_in_step()
+        lifecycle.skips.batches_of = lambda step: self._batches
         ends_late = self._may_end_late()
         lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: ends_late)
         if lifecycle.run.random is None:  # a new run counts on from the trainer's own checkpoint
@@ -162,6 +164,7 @@ class LoopAdapter(ABC):
         if not self._is_open:
             return
         self._loop.loop_started(self._lifecycle.run.training.device)
+        self._batches = self._batches_in_step()
         self._lifecycle.begin_step(lambda: None)
 
     # ---- steps
@@ -170,6 +173,7 @@ class LoopAdapter(ABC):
         self, original: Call, step_function: Any, data: Any, *rest: Any, **named: Any
     ) -> Any:
         lifecycle = self._lifecycle
+        self._batches = self._batches_in_step()
         self._count_skipped()
         if lifecycle.skipping:
             self._discard_batches(data)
@@ -193,7 +197,7 @@ class LoopAdapter(ABC):
 
     def _discard_batches(self, data: Any) -> None:
         for batches in data if isinstance(data, list) else [data]:
-            for _ in range(self._batches_in_step() if batches is not None else 0):
+            for _ in range(self._batches if batches is not None else 0):
                 next(batches)
 
     def _rejection(self) -> NumericsError:

@@ -113,7 +113,7 @@ class PretrainAdapter(LoopAdapter):
         super()._resume(train_state)
 
     def _skipped_result(self) -> tuple[Any, ...]:
-        return {}, 1, False, False, 0, None, None, 0, None, self._batches_in_step()
+        return {}, 1, False, False, 0, None, None, 0, None, self._batches
 
     def _wait_for_saves(self) -> None:
         self._trainer.maybe_finalize_async_save(blocking=True)

@@ -109,7 +109,7 @@ class PrecisionAwareSlice(Slice):
         return found
 
     def scales(self) -> list[torch.Tensor]:
-        """Those of state in FP8 and float16.  FusedAdam never reads its other scales."""
+        """The scales of state in FP8 and float16.  FusedAdam never reads its other ones."""
         found = []
         for key, tensor in sorted(self._state().items()):
             if is_wrapper(tensor):

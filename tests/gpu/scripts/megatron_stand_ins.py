@@ -10,6 +10,7 @@ from megatron.core import fp8_utils, optimizer, tensor_parallel
 from megatron.core.datasets import utils
 from megatron.core.ops.norm.torch_norm import WrappedTorchNorm
 from megatron.core.optimizer import distrib_optimizer, optimizer_config
+from megatron.core.transformer import transformer_config
 from megatron.core.transformer.module import Float16Module
 from te_python import float8, fused_adam, mxfp8
 from te_python import utils as te_utils
@@ -31,7 +32,7 @@ def install():
     torch.serialization.add_safe_globals([FusedAdam])
     optimizer.USING_PYTORCH_OPTIMIZER = False
     distrib_optimizer.HAVE_APEX_OR_TE = distrib_optimizer.USING_TE_OPTIMIZER = True
-    for module in (optimizer, optimizer_config, fp8_utils):
+    for module in (optimizer, optimizer_config, fp8_utils, transformer_config):
         module.is_te_min_version = lambda *_, **__: True
     _with_fused_adam(optimizer_config.OptimizerConfig, "validate")
     _install_fp8()

@@ -1,5 +1,6 @@
 """The data of the jobs for Megatron-LM and Megatron-Bridge, and how tests control their steps."""
 
+import json
 import os
 import time
 from pathlib import Path
@@ -34,6 +35,7 @@ def is_nan(step):
 def wait_if_asked(step):
     """Waits in step N while the file ``wait-N`` exists."""
     if (request := Path(f"wait-{step}")).exists():
-        Path(f"{request}-{os.environ['RANK']}").write_text(str(os.getppid()))
+        pids = {"rank": os.getpid(), "agent": os.getppid()}
+        Path(f"{request}-{os.environ['RANK']}").write_text(json.dumps(pids))
     while request.exists():
         time.sleep(0.02)

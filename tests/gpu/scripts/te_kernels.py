@@ -108,7 +108,7 @@ def dequantize(tensor, dtype):
     dtype = {"kFloat32": torch.float32, "kBFloat16": torch.bfloat16}[dtype.name]
     if hasattr(tensor, "_data"):
         return (tensor._data.view(_FP8).float() * tensor._scale_inv).to(dtype)
-    blocks = _blocks(tensor._rowwise_data.view(_FP8).float())
+    blocks = _blocks(tensor._rowwise_data.view(_FP8).float().flatten(end_dim=-2))
     powers = tensor._rowwise_scale_inv[: len(blocks), : blocks.shape[1]].float() - 127
     return (blocks * powers.exp2()[..., None]).view(tensor.shape).to(dtype)
 

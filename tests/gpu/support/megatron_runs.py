@@ -1,5 +1,6 @@
 """Runs of Megatron-LM and Megatron-Bridge on the emulator, and what they leave behind."""
 
+import json
 import os
 import re
 import signal
@@ -46,12 +47,12 @@ def torchrun(folder, ranks, script, *arguments):
     return (folder / "torchrun.log").read_text()
 
 
-def attached(folder, arguments, *tokens, **harness):
+def attached(folder, arguments, *tokens, base=GPT, **harness):
     """Diagnosis compares the replicas in every step, and must find no difference."""
     tokens = "--attach", "launch.threads_per_rank=1", "detection.digest_every_steps=1", *tokens
     tokens += ("recovery.keep=[Counting.count]",)
     return Launch(
-        folder, *tokens, script=PRETRAIN, arguments=[*GPT, *arguments], env=SHORT_DELAYS, **harness
+        folder, *tokens, script=PRETRAIN, arguments=[*base, *arguments], env=SHORT_DELAYS, **harness
     )
 
 
@@ -63,14 +64,16 @@ def finish(launch, code=0):
 
 
 def waiting(launch, step, rank):
-    """The pid of the rank's agent, once the rank waits in this step."""
+    """The pids of the rank and of its agent, once the rank waits in this step."""
     path = launch.folder / f"wait-{step}-{rank}"
-    return int(until(launch, lambda: path.exists() and path.read_text()))
+    return json.loads(until(launch, lambda: path.exists() and path.read_text()))
 
 
-def has_parity(launch, step):
-    nodes = read_status(launch.run_dir).nodes
-    return {rank.parity_step for node in nodes for rank in node.ranks} == {step}
+def can_restore(launch, step, victim):
+    """Whether the ranks' snapshots of this step would outlast the loss of a "rank" or "agent"."""
+    ranks = [rank for node in read_status(launch.run_dir).nodes for rank in node.ranks]
+    steps = {rank.parity_step if victim == "agent" else rank.committed_step for rank in ranks}
+    return steps == {step}
 
 
 def own(folder, step):
@@ -101,13 +104,13 @@ def rank_logs(launch):
     return "".join(path.read_text() for path in sorted(launch.run_dir.glob("logs/*/*/*/*.log")))
 
 
-def lose_node_in(launch, step, *, ranks, parity_step):
-    """Kill the last node's agent while the ranks wait in this step, until new ones wait there."""
-    agent = [waiting(launch, step, rank) for rank in range(ranks)][-1]
-    until(launch, lambda: has_parity(launch, parity_step))
+def kill_in(launch, step, victim, *, ranks, saved_step):
+    """Kill the last "rank" or "agent" while the ranks wait in this step, until new ones do."""
+    pids = [waiting(launch, step, rank) for rank in range(ranks)][-1]
+    until(launch, lambda: can_restore(launch, saved_step, victim))
     generations = len(launch.events("formation"))
     (launch.folder / f"wait-{step}-0").unlink()
-    os.kill(agent, signal.SIGKILL)
+    os.kill(pids[victim], signal.SIGKILL)
     until(launch, lambda: len(launch.events("formation")) > generations)
     waiting(launch, step, 0)
 

@@ -138,3 +138,19 @@ sys.exit(main())
     rank = run(script, tmp_path, WORLD_SIZE="1")
     assert rank.wait() == code
     assert read_error_file(rank.error_file).kind == kind
+
+
+def test_the_scripts_error_is_reported_although_its_trainer_has_shut_down(run, tmp_path):
+    script = """
+import torch, ftrain
+from ftrain.runtime.session import driven
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=2, config=["checkpoint=off"])
+for _ in session.steps():
+    driven(session).skips.batches_of = lambda step: None.count
+    raise ValueError("mine")
+"""
+    rank = run(script, tmp_path, WORLD_SIZE="1")
+    assert rank.wait() == 1
+    assert read_error_file(rank.error_file).line == "ValueError: mine"

@@ -15,7 +15,7 @@ from megatron_runs import (
     as_own,
     exported,
     finish,
-    lose_node_in,
+    kill_in,
     metrics,
     own,
     rank_logs,
@@ -99,7 +99,7 @@ def test_tensor_and_expert_parallelism_end_as_under_torchrun(plain, tmp_path):
     folder, printed = plain
     (tmp_path / "wait-5").touch()
     with attached(tmp_path, ["pretrain", *EXPERTS], *NODES, kill(2)) as launch:
-        lose_node_in(launch, 5, ranks=2, parity_step=4)
+        kill_in(launch, 5, "agent", ranks=2, saved_step=4)
         (tmp_path / "wait-5").unlink()
         finish(launch)
     assert restores(launch) == [("memory", 0, "exact"), ("parity", 4, "exact")]
@@ -158,9 +158,10 @@ def test_finetune_ends_as_under_torchrun(pretrained, tmp_path, kind):
     arguments += ["optimizer.use_precision_aware_optimizer=True"]
     arguments += ["optimizer.optimizer_offload_fraction=0.5"]
     printed = torchrun(tmp_path / "plain", 2, JOB, *arguments)
-    kills = "faults.schedule=[{kind:sigkill,at_step:2,rank:1},{kind:sigkill,at_step:7,rank:0}]"
-    with attached(tmp_path, arguments, "--nproc-per-node=2", kills) as launch:
+    faults = "faults.schedule=[{kind:sigkill,at_step:2,rank:1},{kind:exception,at_step:7,rank:0}]"
+    with attached(tmp_path, arguments, "--nproc-per-node=2", faults) as launch:
         finish(launch)
+    assert "rank 0 (node 0) raised" in launch.events("incident")[1]["cause"]
     assert restores(launch) == [("memory", 0, "exact"), ("memory", 6, "exact")]
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
     assert metrics(rank_logs(launch)) == metrics(printed)

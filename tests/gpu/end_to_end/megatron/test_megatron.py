@@ -15,7 +15,7 @@ from megatron_runs import (
     attached,
     exported,
     finish,
-    lose_node_in,
+    kill_in,
     metrics,
     own,
     rank_logs,
@@ -55,7 +55,7 @@ def experts(tmp_path_factory):
     kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:1}]"
     saving = "launch.stop_grace_s=120", "checkpoint.every_steps=100"  # none with Megatron's
     with attached(folder, EXPERTS, *nodes, kill, *saving) as first:
-        lose_node_in(first, 10, ranks=4, parity_step=9)
+        kill_in(first, 10, "agent", ranks=4, saved_step=9)
         stop_in(first, 10)
     with attached(folder, EXPERTS, *nodes, settings=()) as second:
         finish(second)

@@ -1,5 +1,6 @@
 """The precision-aware optimizer, CPU offload and FP8 parameters, under ``pretrain()``."""
 
+import shlex
 import shutil
 
 import pytest
@@ -10,8 +11,8 @@ from megatron_runs import (
     attached,
     exported,
     finish,
+    kill_in,
     listed,
-    lose_node_in,
     metrics,
     own,
     rank_logs,
@@ -19,6 +20,7 @@ from megatron_runs import (
     stop_in,
     torchrun,
 )
+from resume_runs import TIMEOUT_S
 
 from ftrain.launch.cli.commands import main
 
@@ -41,7 +43,9 @@ SETTINGS = {
     "fp8": f"{FP8} tensorwise",
     "mxfp8": f"{FP8} mxfp8 {AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype bf16 {OVERLAP}",
 }
-SHORT = ["--train-iters", "8", "--global-batch-size", "2"]
+# With a list of layers, Megatron's checkpoint has a key for each, as an export does.
+SHORT = shlex.split("""--train-iters 8 --global-batch-size 2 --num-experts 2 --moe-layer-freq [0,1]
+    --disable-bias-linear --moe-router-topk 1 --moe-router-pre-softmax""")
 # Megatron's own resume has other random numbers after a change of the size.
 NO_DROPOUT = ["--hidden-dropout", "0", "--attention-dropout", "0"]
 
@@ -58,21 +62,21 @@ def pretrained(tmp_path_factory):
 def test_kills_a_lost_node_and_a_stop_end_as_under_torchrun(pretrained, tmp_path, setting):
     arguments = [*SHORT, *pretrained, *SETTINGS[setting].split()]
     printed = torchrun(tmp_path / "plain", 2, PRETRAIN, *GPT, *arguments)
-    for step in (4, 6):
+    for step in (0, 1, 6):
         (tmp_path / f"wait-{step}").touch()
     nodes = "--local-nodes=2", "--nproc-per-node=1", "snapshot.every_steps=1"
-    kills = "faults.schedule=[{kind:sigkill,at_step:1,rank:1},{kind:sigkill,at_step:2,rank:0}]"
-    with attached(tmp_path, arguments, *nodes, kills, "launch.stop_grace_s=120") as first:
-        lose_node_in(first, 4, ranks=2, parity_step=4)
-        (tmp_path / "wait-4").unlink()
+    kill = "faults.schedule=[{kind:sigkill,at_step:4,rank:0}]"
+    with attached(tmp_path, arguments, *nodes, kill, "launch.stop_grace_s=120") as first:
+        for step, victim in ((0, "rank"), (1, "agent")):
+            kill_in(first, step, victim, ranks=2, saved_step=step)
+            (tmp_path / f"wait-{step}").unlink()
         stop_in(first, 6)
     with attached(tmp_path, arguments, *nodes) as second:
         finish(second)
-    assert restores(first) == [
-        ("memory", 0, "exact"),
-        ("memory", 1, "exact"),
-        ("parity", 4, "exact"),
-    ]
+    at_start, after_one_update, (source, _, check) = restores(first)
+    assert at_start[:2] == ("memory", 0)  # no step was there to repeat
+    assert after_one_update == ("parity", 1, "exact")
+    assert (source, check) == ("memory", "exact")
     assert [one["check"] for one in second.events("resume")] == ["exact"]
     assert metrics(rank_logs(second)) == metrics(printed)
     expected = own(tmp_path / "plain", 8)
@@ -103,12 +107,16 @@ def check_export(folder, setting, expected):
 def test_another_data_parallel_size_continues_as_from_megatrons_checkpoint(tmp_path, setting):
     """With half of the state offloaded, some of it moves between the CPU and the GPU."""
     arguments = [*SHORT, *NO_DROPOUT, *SETTINGS[setting].split()]
-    with attached(tmp_path, [*arguments, "--exit-interval", "3"], "--nproc-per-node=2") as launch:
+    # Megatron can't load remainders from its fully reshardable format. The last checkpoints are in
+    # that format, because the other has padding that nothing initializes.
+    base = [one for one in GPT if "fully-reshardable" not in one]
+    pausing = [*arguments, "--exit-interval", "3"]
+    with attached(tmp_path, pausing, "--nproc-per-node=2", base=base) as launch:
         finish(launch)
     (tmp_path / "plain").mkdir()
     shutil.move(tmp_path / "own", tmp_path / "plain" / "own")
     torchrun(tmp_path / "plain", 1, PRETRAIN, *GPT, *arguments)
     with attached(tmp_path, arguments, "--nproc-per-node=1") as launch:
-        assert launch.wait(300) == 0
+        assert launch.wait(TIMEOUT_S) == 0
     assert "resumes at step 3" in launch.shown
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
