@@ -214,7 +214,8 @@ def _plain_in_place_of_fp8(model: torch.nn.Module) -> Iterator[dict[int, torch.T
 
 def _plain_like(parameter: torch.Tensor) -> torch.nn.Parameter:
     """Not by ``torch.empty``, which fills the memory if deterministic algorithms are on."""
-    memory = torch.UntypedStorage(parameter.numel() * parameter.dtype.itemsize, device="cpu")
+    nbytes = parameter.numel() * parameter.dtype.itemsize
+    memory = torch.UntypedStorage(nbytes, device="cpu")  # type: ignore[no-untyped-call]
     empty = torch.empty(0, dtype=parameter.dtype, device="cpu").set_(memory)
     plain = torch.nn.Parameter(empty.view(parameter.shape))
     vars(plain).update(vars(parameter))  # Megatron's attributes say how it is sharded
