@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import pkgutil
 from collections.abc import Callable
 from functools import partial
@@ -64,6 +65,11 @@ def attach(
         attachment = Attachment(config, override_hyperparameters, objects, replicas, shard_data)
         return cast("_Trainer", partial(connect_function(for_function, attachment), trainer))
     adapter = adapter_for(type(trainer), all_adapters())
+    if adapter is None and inspect.isfunction(trainer):
+        raise SessionError(
+            f"ftrain.attach() got the function {trainer.__name__}, which has no adapter: if it "
+            "calls a trainer that has one, launch with --attach instead"
+        )
     if adapter is None:
         kind = trainer if isinstance(trainer, type) else type(trainer)
         raise SessionError(

@@ -14,7 +14,7 @@ from typing import Any
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.integrations import next_steps, trainer_work
+from ftrain.runtime.integrations import next_steps, trainer_settings, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.session import driven
 from ftrain.runtime.state.user.kept import KEPT
@@ -50,7 +50,11 @@ class TitanAdapter:
                 "create a new trainer for each phase"
             )
         _refuse_offloaded_moments(self._trainer.config)
-        self._attachment.driver.call.parts = {"config": self._trainer.config}
+        call, config = self._attachment.driver.call, self._trainer.config
+        call.parts = {"config": config}
+        if (saving := getattr(config, "checkpointer", None)) is not None:
+            step = saving.load_step if saving.load_step >= 0 else None
+            trainer_settings.describe_start(call, saving.initial_load_path, step)
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
             patches.wrap(self._trainer, "train_step", self._train_step)

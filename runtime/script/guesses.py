@@ -187,11 +187,13 @@ class Rules:
         r"|target_|exclude_|modules_to_save"
     )
 
-    # The scale of a script's own LoRA layer, as "Class.attribute".
+    # The scale of a script's own LoRA layer, or of Megatron-Bridge's, as "Class.attribute".
     # Too wide: a launch is refused that could have continued.
     # Too narrow: saved weights continue under another scale, and the change is reported.
     # Manual: names.md, "Changes what the weights mean".
-    OWN_LORA_SCALE = re.compile(r"\w*lora\w*\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
+    OWN_LORA_SCALE = re.compile(
+        r"\w*(lora\w*|(linear|dora|expert)adapter)\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE
+    )
 
     # ---- Which run a launch continues: code
 

@@ -18,6 +18,8 @@ from ftrain.runtime.extensions.experiment.differences import (
     CLASS,
     DIGEST,
     SEED,
+    START_STEP,
+    START_WEIGHTS,
     Circumstances,
     Difference,
     differences,
@@ -41,7 +43,8 @@ _SOURCES = "sources"
 _CONTENT = "the dataset's content has changed"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
-_SEEDS = (SEED, "Session.seed")  # the saved random state and data position replace these
+# The saved random state, data position and step replace these.
+_REPLACED = (SEED, "Session.seed", START_STEP)
 _DATA = ("trainer.train_dataset", "data.dataset")  # a list of samples is compared as data
 _TYPED_SEEDS = range(10**6)
 _CLOCK_MODULI = (10**4, 2**16, 10**5, 10**6)  # as in int(time.time()) % 10000
@@ -190,7 +193,9 @@ def changes_of(
         folder=folder,
         limit=limit,
         values=tuple(values),
-        ignored=tuple(one for one in ignored if one.name in _SEEDS or one.numbers not in set_again),
+        ignored=tuple(
+            one for one in ignored if one.name in _REPLACED or one.numbers not in set_again
+        ),
         drift=tuple(drift),
         new_seed=any(one.name == SEED for one in found),
         new_schedule=any(_is_of_schedule(one, now) for one in following),
@@ -231,6 +236,7 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
         of_loop = before.loop.keys() & now.loop.keys()
         found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
         found = [one for one in found if one.in_both or not _is_harmless_now(one.name)]
+        found = [one for one in found if not _loads_nothing_new(one)]
         found = [one for one in found if not (one.name in _DATA and DIGEST in (one.after or ""))]
     elif situation.checks:
         names = [name for name in before.settings if name in now.settings]
@@ -246,6 +252,11 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
     if same_size:
         apart.append(Difference("the batch size", before.batch, now.batch))
     return [one for one in apart if one.before and one.after and one.before != one.after] + found
+
+
+def _loads_nothing_new(one: Difference) -> bool:
+    """A trainer may stop loading its own checkpoint, and earlier versions have not recorded it."""
+    return one.name in (START_WEIGHTS, START_STEP) and (one.after == "None" or not one.in_both)
 
 
 def _is_harmless_now(name: str) -> bool:
@@ -300,7 +311,7 @@ def _is_of_optimizer(one: Difference) -> bool:
 
 def _is_ignored(one: Difference, situation: Situation, is_restored: Callable[[str], bool]) -> bool:
     """Whether the saved state would replace this value."""
-    if one.name in _SEEDS:
+    if one.name in _REPLACED:
         return True
     if not one.in_both or (situation.overrides and _is_of_optimizer(one)):
         return False

@@ -22,6 +22,9 @@ CLASS = "the class "
 CODE = "the code of "
 LOOP = "the loop in "
 SEED = "the seed"
+# What a trainer is told to load, which it does only if the run has no state.
+START_WEIGHTS = "the pretrained checkpoint"
+START_STEP = "the step of the trainer's checkpoint to load"
 
 _CHARACTERS_MAX = 60  # of a value in a message
 _COMPARED_MAX = 256  # with each other, for a message

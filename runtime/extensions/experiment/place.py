@@ -52,7 +52,7 @@ from ftrain.runtime.script.walk import Walk
 
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
-    *("config.dump_folder", "output_dir"),
+    *("config.dump_folder", "checkpoint.save", "output_dir"),
 )
 _RECORDS = (Namespace, SimpleNamespace)
 _SETTINGS_BUDGET = Budget(depth=3, width=512, level_width=1 << 14)

@@ -5,6 +5,7 @@ The fluent functions, Trainer and Lightning all go through ``MlflowClient``.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable, Sequence
 from contextvars import copy_context
@@ -19,6 +20,7 @@ from ftrain.runtime.extensions.trackers.server_values import MlflowValues
 from ftrain.runtime.extensions.trackers.wrapping import around
 
 _REOPEN_S = 30.0  # MLflow itself would retry for minutes
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # in an object's default text; it differs in each process
 
 
 def wrap(history: History, module: ModuleType) -> None:
@@ -29,7 +31,7 @@ def wrap(history: History, module: ModuleType) -> None:
     def can_log(run_id: str, key: str, value: object) -> bool:
         """MLflow raises if a parameter changes, such as a path with the time in it."""
         first = params.get(run_id, {}).get(key)
-        if first not in (None, str(value)):
+        if first is not None and _ADDRESS.sub("", first) != _ADDRESS.sub("", str(value)):
             history.say(f"MLflow keeps {first!r} as parameter {key!r}, which is now {str(value)!r}")
         return first in (None, str(value))
 

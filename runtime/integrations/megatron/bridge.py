@@ -57,8 +57,7 @@ class BridgeAdapter(LoopAdapter):
             )
             return pretrain(*arguments, **named)
         call = inspect.signature(pretrain).bind(*arguments, **named)
-        self._config = call.arguments["config"]
-        self._attachment.driver.call.parts = {"config": self._config}
+        self._describe(call.arguments["config"])
         with self._patches:
             try:
                 for tested in (VERSIONS, BRIDGE_VERSIONS):

@@ -7,7 +7,7 @@ and the checkpoint that follow its update.  The loaders continue from the consum
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,8 @@ from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.integrations import trainer_work
+from ftrain.runtime.extensions.experiment.place import output_of
+from ftrain.runtime.integrations import trainer_settings, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.session import driven
@@ -37,8 +38,9 @@ Call = Callable[..., Any]
 class LoopAdapter(ABC):
     """Drives a Session's steps from one call of a trainer's ``pretrain()``.
 
-    A subclass calls :meth:`_hook_loop` before the trainer's set-up, :meth:`_open_session` once the
-    model is built and loaded, and :meth:`_call_hooked` to run the trainer.
+    A subclass calls :meth:`_describe` first, :meth:`_hook_loop` before the trainer's set-up,
+    :meth:`_open_session` once the model is built and loaded, and :meth:`_call_hooked` to run the
+    trainer.
     """
 
     _trainer: Any  # the module with the loop
@@ -50,6 +52,7 @@ class LoopAdapter(ABC):
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
         self._config: Any = None  # once it is called
+        self._base: str | None = None  # the checkpoint whose weights a new run starts from
         self._is_open = False  # from the Session's creation until the call ends
         self._after_update = ExitStack()
         self._stop: SystemExit | None = None
@@ -97,6 +100,15 @@ class LoopAdapter(ABC):
 
     # ---- before the loop
 
+    def _describe(self, config: Any) -> None:
+        """Give ftrain what it needs to tell whether this is the saved run's experiment."""
+        self._config = config
+        call, saving = self._attachment.driver.call, config.checkpoint
+        call.parts = {"config": config}
+        call.output = output_of(config)
+        self._base = saving.pretrained_checkpoint or (saving.load if saving.finetune else None)
+        trainer_settings.describe_start(call, self._base, saving.ckpt_step)
+
     def _hook_loop(self, patches: Patches) -> None:
         patches.wrap(self._trainer, "train_step", self._train_step)
         patches.wrap(self._trainer, "evaluate_and_print_results", self._evaluate)
@@ -115,6 +127,10 @@ class LoopAdapter(ABC):
     def _open_session(self, model: Any, optimizer: Any, scheduler: Any, train_state: Any) -> None:
         """Create the Session, before any callback or loader reads the iteration."""
         self._loop = _LoopState(self, self._callbacks, self._attachment.driver.environment)
+        # Initial weights can't be compared if the load was left out.  PEFT's base is always loaded.
+        lacks_base = self._base and self._attachment.will_resume()
+        lacks_base = lacks_base and getattr(self._config, "peft", None) is None
+        self._attachment.driver.call.from_checkpoint = bool(self._iteration or lacks_base)
         session = self._attachment.session(
             model=model,
             optimizer=optimizer,
@@ -135,21 +151,30 @@ class LoopAdapter(ABC):
             lifecycle.start_counting_at(self._iteration)
         else:
             self._resume(train_state)
-            self._warn_of_later_checkpoint()
+            folder = self._config.checkpoint.save
+            if folder and not self._attachment.driver.environment.rank:
+                self._check_own_checkpoints(folder)
 
-    def _warn_of_later_checkpoint(self) -> None:
-        """Warn in a new launch, which may follow training without ftrain; not in a restart."""
-        folder, saved = self._config.checkpoint.save, 0
-        if folder and not self._attachment.driver.environment.restart_count:
-            newest = Path(self._checkpoints.get_checkpoint_tracker_filename(folder))
-            with suppress(OSError, ValueError):
-                saved = int(newest.read_text())
-        if saved > self._iteration:
+    def _check_own_checkpoints(self, folder: str) -> None:
+        """After a restore: warn if Megatron's newest checkpoint is a later one, or incomplete."""
+        saved = 0
+        with suppress(OSError, ValueError):
+            saved = int(Path(self._checkpoints.get_checkpoint_tracker_filename(folder)).read_text())
+        # A new launch may follow training without ftrain.  A restart only repeats its own steps.
+        if saved > self._iteration and not self._attachment.driver.environment.restart_count:
             notice(
                 f"Megatron's checkpoint in {folder} is of iteration {saved}, but this run "
                 f"continues from its own step {self._iteration}, and will save there again. To "
                 "continue from that checkpoint, stop now, and load it in a launch with a new "
                 "--run-dir"
+            )
+        if self._lifecycle.run.finished:  # its final checkpoint is written again
+            return
+        for path in _incomplete(Path(folder), range(saved + 1, self._iteration + 1)):
+            notice(
+                f"Megatron's checkpoint {path} is incomplete, and is not written again because the "
+                "run continues after it. Delete it, or it may take the place of a complete one "
+                "among those that Megatron keeps"
             )
 
     def _train(self, original: Call, *arguments: Any, **named: Any) -> Any:
@@ -252,6 +277,14 @@ class LoopAdapter(ABC):
         saved = checkpoints.read_metadata(newest)[0] if checkpoints.checkpoint_exists(folder) else 0
         if saved != self._iteration:
             self._save_now()
+
+
+def _incomplete(folder: Path, iterations: range) -> Iterator[Path]:
+    """Those of the checkpoints of these ``iterations`` whose asynchronous save was interrupted."""
+    for path in folder.glob("iter_*"):
+        number = path.name.removeprefix("iter_")
+        if number.isdigit() and int(number) in iterations and not (path / ".metadata").exists():
+            yield path
 
 
 def _next_step(config: Any, iteration: int) -> trainer_work.NextStep:

@@ -33,7 +33,7 @@ class PretrainAdapter(LoopAdapter):
             )
         megatron, call = self._trainer, inspect.signature(pretrain).bind(*arguments, **named)
         given = call.arguments
-        self._config = given["cfg_container"]
+        self._describe(given["cfg_container"])
         if option := self._without_updates(given):
             if self._attachment.will_resume():
                 raise SessionError(
@@ -49,7 +49,6 @@ class PretrainAdapter(LoopAdapter):
             )
         self._check_data(has_hook=given.get("next_train_iterator") is not None)
         self._callbacks = given["callbacks"] = megatron.normalize_callbacks(given.get("callbacks"))
-        self._attachment.driver.call.parts = {"config": self._config}
         with Patches() as patches:
             if self._attachment.will_resume():
                 patches.wrap(megatron, "load_checkpoint", lambda *_, **__: (0, 0))

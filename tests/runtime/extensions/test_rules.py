@@ -11,6 +11,7 @@ import pytest
 from ftrain.comms.environment import RankEnvironment, TypedCommand
 from ftrain.runtime.extensions.experiment import messages
 from ftrain.runtime.extensions.experiment.changes import changes_of, is_generated_seed
+from ftrain.runtime.extensions.experiment.differences import START_STEP, START_WEIGHTS
 from ftrain.runtime.extensions.experiment.facts import (
     Facts,
     Folder,
@@ -39,6 +40,9 @@ SETTINGS = {
     "adapter.lora_alpha": "8",
     "the code of Net.forward": "#1",
     "the class ReLU": "ReLU",
+    "ParallelLinearAdapter.alpha": "8",
+    START_WEIGHTS: "/base/a",
+    START_STEP: "4",
 }
 SAVED = Identity(
     trainer="Trainer",
@@ -103,6 +107,13 @@ CONTINUE_NEWEST = {"run": "continue", "is_newest": True}  # else a later trainer
 
 CASES = [
     ([], {}, OWN, OWN),
+    # What a trainer is told to load, and Megatron-Bridge's LoRA.
+    ([{"set": {START_WEIGHTS: "/base/b"}}], {}, OWN, OTHER),
+    ([{"set": {START_WEIGHTS: "/base/b"}}, ELSEWHERE], {}, OTHER, OTHER),
+    ([{"set": {START_STEP: "8"}}], {}, REFUSED, OTHER),
+    ([{"set": {START_STEP: "None", START_WEIGHTS: "None"}}], {}, OWN, OWN),
+    ([{"set": {START_STEP: None, START_WEIGHTS: None}}], {}, OWN, OWN),
+    ([setting(ParallelLinearAdapter__alpha="16")], {}, REFUSED, OTHER),
     # A launch trains with the user's values, or not at all.
     ([RATE], {}, REFUSED, OTHER),
     ([RATE], {"overrides": True}, OWN, OTHER),

@@ -121,11 +121,16 @@ def test_a_stop_and_an_exit_interval_continue_in_new_launches(plain, tmp_path):
         stop_in(first, 1)
     stopped = first.events("published")[0]["version"]["step"]
     assert own(tmp_path, stopped)
+    for pattern in ("latest_*", "iter_*/.metadata"):  # as if its asynchronous save had not ended
+        for path in tmp_path.glob(f"own/{pattern}"):
+            path.unlink()
     with attached(tmp_path, arguments, *NODES) as second:
         finish(second)
+    assert second.shown.count(f"own/iter_{stopped:07d} is incomplete") == 1
     with attached(tmp_path, arguments, *NODES, settings=()) as third:
         finish(third)
     assert "resumes at step 7" in third.shown
+    assert "is incomplete" not in third.shown
     assert [one["check"] for one in second.events("resume")] == ["exact", "exact"]
     assert own(tmp_path, 8) == own(folder, 8)
     assert metrics(rank_logs(third)) == metrics(printed)
@@ -165,6 +170,33 @@ def test_finetune_ends_as_under_torchrun(pretrained, tmp_path, kind):
     assert restores(launch) == [("memory", 0, "exact"), ("memory", 6, "exact")]
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
     assert metrics(rank_logs(launch)) == metrics(printed)
+
+
+def test_another_base_or_an_earlier_checkpoint_is_not_ignored(pretrained, tmp_path):
+    other_base = f"checkpoint.pretrained_checkpoint='{tmp_path}/base/own'"
+    torchrun(tmp_path / "base", 2, JOB, "pretrain", "train.train_iters=3", "rng.seed=2")
+    torchrun(tmp_path / "plain", 2, JOB, "finetune", other_base)
+    expected = own(tmp_path / "plain", 8)
+
+    def launched(*arguments, flags=(), code=0):
+        arguments = ["finetune", *arguments]
+        with attached(tmp_path, arguments, "--nproc-per-node=2", *flags) as launch:
+            assert launch.wait(TIMEOUT_S) == code
+        return launch.shown
+
+    launched(pretrained, "checkpoint.save='first'", "train.exit_interval=2")
+    shown = launched(other_base, "train.exit_interval=2")
+    assert "starts a new run at step 0, because it has another output folder" in shown
+    shown = launched(other_base, "train.exit_interval=2")
+    assert "resumes at step 2" in shown
+    assert "although" not in shown
+
+    shown = launched(other_base, "checkpoint.ckpt_step=2", code=2)
+    assert "the step of the trainer's checkpoint to load is 2, and was None" in shown
+    shown = launched(other_base, "checkpoint.ckpt_step=2", flags=["--new"])
+    assert "starts a new run from the trainer's own checkpoint" in shown
+    assert own(tmp_path, 8) == expected
+    assert "already complete" in launched(other_base)
 
 
 @pytest.mark.parametrize(
