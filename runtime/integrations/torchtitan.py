@@ -83,6 +83,7 @@ class TitanAdapter:
         parts = _part(engine, "model_parts")
         states = getattr(self._checkpointer, "states", {})
         further = {name: one for name, one in states.items() if name not in _OWN_STATES}
+        self._attachment.driver.call.from_checkpoint = engine.state_dict()["step"] > 0
         session = self._attachment.session(
             model=parts[0] if len(parts) == 1 else {str(n): part for n, part in enumerate(parts)},
             optimizer=list(_part(optim, "optimizers")),  # the container's state_dict() is flattened

@@ -23,6 +23,7 @@ def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
             with launched(tmp_path, source, *tokens, **options) as launch:
                 assert launch.wait(280) == 0
     assert "MLflow keeps '10' as parameter 'steps', which is now '12'" in launch.shown
+    assert "'timers'" not in launch.shown  # only its address differs
     assert len(list(tmp_path.glob("killed*"))) == 2
     by_step, by_epoch = ([(step // every, step) for step in range(12)] for every in (1, 5))
     own = wandb_runs(tmp_path)["mine"]

@@ -235,6 +235,8 @@ def test_with_the_real_frameworks_under_plain_python(tmp_path, warm_imports):
 def test_another_object_is_refused():
     with pytest.raises(ftrain.SessionError, match="got a dict"):
         ftrain.attach({})
+    with pytest.raises(ftrain.SessionError, match=r"function <lambda>, .* launch with --attach"):
+        ftrain.attach(lambda: None)
 
 
 @pytest.mark.parametrize("version", ["4.57.1", "5.2.0", "unknown"])

@@ -57,7 +57,7 @@ def main(config):
         own = wandb.init(project="demo", id="mine", reinit="create_new", mode="offline")
         mlflow.set_tracking_uri("sqlite:///mlflow.db")
         mlflow.start_run()
-        mlflow.log_params({"pid": os.getpid(), "lr": 0.1})
+        mlflow.log_params({"pid": os.getpid(), "lr": 0.1, "timers": object()})
         mlflow.log_param("steps", config.steps)
         own.log({"page": wandb.Html("text")})  # needs W&B's temporary directory
         writers = [SummaryWriter(), SummaryWriter("mine")]

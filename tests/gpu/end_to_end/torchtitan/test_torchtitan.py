@@ -191,6 +191,22 @@ def test_preset_core_ends_as_under_torchrun(tmp_path):
 
 
 @pytest.mark.end_to_end
+@pytest.mark.gpus(4)
+def test_a_new_resume_step_is_not_ignored(tmp_path):
+    prepare(tmp_path)
+    with attached(tmp_path, "fsdp_tp_ep", 4) as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+    expected = saved(tmp_path)
+    shutil.rmtree(own_checkpoint(tmp_path, STEPS))
+    arguments = [f"--resume-step={OWN_CHECKPOINT}"]
+    with attached(tmp_path, "fsdp_tp_ep", 4, arguments=arguments) as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+    assert f"checkpoint to load is {OWN_CHECKPOINT}, and was None" in launch.shown
+    assert "starts a new run from the trainer's own checkpoint" in launch.shown
+    assert saved(tmp_path) == expected
+
+
+@pytest.mark.end_to_end
 def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monkeypatch):
     """The first launch starts cold and is stopped. The second has the default settings."""
     printed = torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
