@@ -190,7 +190,7 @@ class ExperimentObserver(StepObserver):
         after = guarded(FINGERPRINTS)(describe_models)(self._run) if before else None
         self._history.written |= {k for k, text in (after or {}).items() if before.get(k) != text}
         folder = experiment.choice and experiment.choice.folder
-        folder = folder or call.folder() or call.output
+        folder = "" if call.rewrites_output else folder or call.folder() or call.output
         in_fleet = self._generation.environment.config.fleet.coordinator  # one group has the files
         if self._writes and record.ended and not in_fleet:
             directory, began_s = self._experiment.claimed_directory(), self._began_s

@@ -37,6 +37,7 @@ class TrainerCall:
     selects: bool = False  # evaluations decide when it stops, or which weights it keeps
     overrides: bool = False  # the user asks to continue with changed hyperparameters
     folder: Callable[[], str] = str  # where it has put its checkpoints, once it has trained
+    rewrites_output: bool = False  # so a finished run need not have its files any more
     epoch_steps: int = 0  # if its limit is a number of epochs, and their length is known
     seed: str = ""
     torch_seed: str = ""  # of this rank's generator, if the trainer names no seed

@@ -106,6 +106,7 @@ class LoopAdapter(ABC):
         call, saving = self._attachment.driver.call, config.checkpoint
         call.parts = {"config": config}
         call.output = output_of(config)
+        call.rewrites_output = True  # see _train()
         self._base = saving.pretrained_checkpoint or (saving.load if saving.finetune else None)
         trainer_settings.describe_start(call, self._base, saving.ckpt_step)
 
