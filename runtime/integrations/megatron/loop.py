@@ -281,7 +281,7 @@ class LoopAdapter(ABC):
 
 
 def _incomplete(folder: Path, iterations: range) -> Iterator[Path]:
-    """Those of the checkpoints of these ``iterations`` whose asynchronous save was interrupted."""
+    """The checkpoints of these ``iterations`` whose asynchronous save was interrupted."""
     for path in folder.glob("iter_*"):
         number = path.name.removeprefix("iter_")
         if number.isdigit() and int(number) in iterations and not (path / ".metadata").exists():
