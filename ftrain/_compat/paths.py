@@ -270,6 +270,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.file_restore": ("runtime.step.restore.from_files",),
     "runtime.framework_packages": (),
     "runtime.group": ("runtime.state.tensors.sharding", "runtime.base.process_group"),
+    "runtime.integrations.megatron.layout": ("runtime.integrations.megatron.support",),
     "runtime.integrations.patching": ("runtime.base.patching.patches",),
     "runtime.integrations.pauses": ("runtime.base.attempts",),
     "runtime.keeper": ("runtime.step.backends.snapshots",),
@@ -376,5 +377,6 @@ RENAMED: dict[str, str] = {
     "seize_node": "freeze_node",
     "sentence": "translate_error",
     "take_seats": "assign_node_ranks",
+    "unsupported": "UnsupportedError",
     "without_generated": "without_times",
 }

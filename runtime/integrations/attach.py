@@ -67,8 +67,8 @@ def attach(
     adapter = adapter_for(type(trainer), all_adapters())
     if adapter is None and inspect.isfunction(trainer):
         raise SessionError(
-            f"ftrain.attach() got the function {trainer.__name__}, which has no adapter: if it "
-            "calls a trainer that has one, launch with --attach instead"
+            f"ftrain.attach() got the function {trainer.__name__}, which has no adapter: pass one "
+            "that has an adapter. If it calls such a function or trainer, launch with --attach"
         )
     if adapter is None:
         kind = trainer if isinstance(trainer, type) else type(trainer)
