@@ -56,7 +56,7 @@ class LoopAdapter(ABC):
         self._is_open = False  # from the Session's creation until the call ends
         self._after_update = ExitStack()
         self._stop: SystemExit | None = None
-        # Of the newest step.  After an error, Bridge destroys the object that could tell.
+        # The newest step's batches.  After an error, Bridge destroys its microbatch calculator.
         self._batches = 1
 
     # ---- where the two trainers differ
@@ -107,6 +107,7 @@ class LoopAdapter(ABC):
         call.parts = {"config": config}
         call.output = output_of(config)
         call.rewrites_output = True  # see _train()
+        # Read now, because the set-up changes `finetune`.
         self._base = saving.pretrained_checkpoint or (saving.load if saving.finetune else None)
         trainer_settings.describe_start(call, self._base, saving.ckpt_step)
 
@@ -129,8 +130,8 @@ class LoopAdapter(ABC):
         """Create the Session, before any callback or loader reads the iteration."""
         self._loop = _LoopState(self, self._callbacks, self._attachment.driver.environment)
         # Initial weights can't be compared if the load was left out.  PEFT's base is always loaded.
-        lacks_base = self._base and self._attachment.will_resume()
-        lacks_base = lacks_base and getattr(self._config, "peft", None) is None
+        has_peft = getattr(self._config, "peft", None) is not None
+        lacks_base = self._base and not has_peft and self._attachment.will_resume()
         self._attachment.driver.call.from_checkpoint = bool(self._iteration or lacks_base)
         session = self._attachment.session(
             model=model,
@@ -169,7 +170,8 @@ class LoopAdapter(ABC):
                 "continue from that checkpoint, stop now, and load it in a launch with a new "
                 "--run-dir"
             )
-        if self._lifecycle.run.finished:  # its final checkpoint is written again
+        # A finished run writes its final checkpoint again.  The legacy format has no `.metadata`.
+        if self._lifecycle.run.finished or self._config.checkpoint.ckpt_format == "torch":
             return
         for path in _incomplete(Path(folder), range(saved + 1, self._iteration + 1)):
             notice(

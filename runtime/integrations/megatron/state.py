@@ -178,7 +178,8 @@ class MegatronState(TrainingState):
         small["megatron"] = {
             "models": self._records,
             "loss_scales": {name: one.loss_scales() for name, one in wrapped},
-            "cast": None if self._quick else self._cast.state(),  # most quick ones are not saved
+            # A quick description may be made in every step, and the checksum reads all weights.
+            "cast": None if self._quick else self._cast.state(),
         }
         return small
 
