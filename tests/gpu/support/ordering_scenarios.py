@@ -419,6 +419,8 @@ def skipped_step_waits_for_its_digest(delay_s):
     )
     run = RunState(training, open_data(None, None, 0), None)
     state = frozen.FrozenState(run, lambda: None, accumulating=False)
+    # If neither digest had arrived, their reused pinned memory could hold an earlier, equal pair.
+    torch.cuda.synchronize()
 
     def late_digest(tensors, start=frozen.start_digest):
         busy(delay_s)
