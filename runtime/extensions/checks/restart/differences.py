@@ -48,6 +48,8 @@ _PARTS = (
     (("state", "extra"), "the extra state ", _STATE_DICT),
     (("state", "buffers"), BUFFER, "don't reset buffers after the Session is made"),
 )
+# In int16, these are the low bits of FusedAdam's master weights: under its key, and under ours.
+_MASTER_LOW_BITS = ("/master_param", "/master_remainder")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,7 @@ def tensor_difference(
     found = []
     for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
         with suppress(RuntimeError):  # a packed type, which can't be converted
-            error, change = _error_and_change(starts.get(segment.name), old, new)
+            error, change = _error_and_change(starts.get(segment.name), old, new, segment.name)
             enough = len(error) >= _ONE_TENSOR_ELEMENTS_MIN and change.max() > 0
             if enough and error.median() > _ONE_TENSOR_FACTOR * change.max():
                 found.append(segment.name)
@@ -114,7 +116,7 @@ def measure_errors(
     for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
         with suppress(RuntimeError):  # a packed type, which can't be converted
             start = starts.get(segment.name)
-            error, change = _error_and_change(start, old, new)
+            error, change = _error_and_change(start, old, new, segment.name)
             moved = old.double() - (0.0 if start is None else start.double())
             direction = ((new.double() - old.double()) * moved).sign().nan_to_num(0.0)
             if direction.any():
@@ -146,14 +148,14 @@ def _tensor(name: str) -> Difference:
 
 
 def _error_and_change(
-    before: torch.Tensor | None, first: torch.Tensor, second: torch.Tensor
+    before: torch.Tensor | None, first: torch.Tensor, second: torch.Tensor, name: str = ""
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Per element: the difference beyond the type's own rounding, and the first run's change."""
     old, new = first.double(), second.double()
     if first.dtype.is_floating_point:
         rounding = 2 * torch.finfo(first.dtype).eps * old.abs()
-    elif first.dtype is torch.int16:  # the low bits of FusedAdam's master weights wrap around
-        rounding = torch.tensor(float(2**16))
+    elif first.dtype is torch.int16 and name.endswith(_MASTER_LOW_BITS):
+        rounding = torch.tensor(float(2**16))  # they wrap around, so any value is possible
     else:
         rounding = torch.tensor(float(first.dtype in (torch.int8, torch.uint8)))  # quantized
     error = ((new - old).abs() - rounding).clamp(min=0).nan_to_num(0.0)  # NaN: equal infinities
