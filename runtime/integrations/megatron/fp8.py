@@ -35,7 +35,7 @@ class CastParameters:
         names = {key: model.names[key] for model in models for key in model.cast}
         self._wrappers = [wrapper for model in models for wrapper in model.cast_late]
         self._slices = [one for one in slices if id(one.parameter) in names]
-        ranges = [(names[id(one.parameter)], one.start, one.main.numel()) for one in self._slices]
+        ranges = [(names[id(one.parameter)], *one.span) for one in self._slices]
         self._ranges = xxhash.xxh3_64_hexdigest(repr(ranges).encode())
         self._are_current = True
         self._saved: Mapping[str, Any] | None = None

@@ -113,7 +113,7 @@ class WrappedOptimizer:
         partitions = [
             {
                 "params": [by_main[id(one.main)]],
-                "range": (one.start, one.main.numel()),
+                "range": one.span,
                 "dtypes": {key: t.dtype for key, t in one.elementwise().items() if key != MASTER},
             }
             for one in self.slices
@@ -187,7 +187,7 @@ class WrappedOptimizer:
         """After :meth:`load`: load :meth:`scales`, which are valid only for the saved slices."""
         if not (scales := self._live_scales()):
             return
-        ranges = [(one.start, one.main.numel()) for one in self.slices]
+        ranges = [one.span for one in self.slices]
         if saved is None or ranges != [tuple(part["range"]) for part in skeleton["partitions"]]:
             raise RestoreLimitError(
                 f"the state of {self.name} in float16 or FP8 has a scale for each rank's slice, so "

@@ -51,9 +51,14 @@ class Slice:
             return Holding(key_of([dist.get_rank()]), place)
         return Holding(key_of(self.holders), Placement(shape, (self.start,)))
 
+    @property
+    def span(self) -> tuple[int, int]:
+        """Its start and length in the flattened parameter."""
+        return self.start, self.main.numel()
+
     def of(self, whole: torch.Tensor) -> torch.Tensor:
         """This range of a tensor that has the parameter's shape."""
-        return whole.view(-1).narrow(0, self.start, self.main.numel())
+        return whole.view(-1).narrow(0, *self.span)
 
     def elementwise(self) -> dict[str, torch.Tensor]:
         """The tensors with one element for each of the slice's, by their keys in a snapshot."""

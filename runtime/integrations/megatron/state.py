@@ -294,7 +294,9 @@ class MegatronState(TrainingState):
                     one.optimizer.quantize_and_sync_model_params_from_main_params()
                 self._cast.compare()
             for model in models:
-                for wrapper in () if model.has_fp8_parameters else model.overlapped:
+                if model.has_fp8_parameters:  # the cast has gathered them
+                    continue
+                for wrapper in model.overlapped:
                     wrapper.start_param_sync(force_sync=True)
 
     def _load_settings(self, small: Mapping[str, Any]) -> None:
