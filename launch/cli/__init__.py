@@ -40,6 +40,7 @@ Examining a run:
 - ``prune.py``: ``prune`` deletes checkpoints by the retention rules.
 - ``rollback.py``: ``rollback`` makes the next launch resume from an earlier checkpoint.
 - ``transfer.py``: ``export`` and ``import``; the formats are in ``runtime/integrations/interop/``.
+- ``exported_run.py``: what ``export`` says about the run that it has written, and the other runs.
 """
 
 from ftrain.launch.cli.commands import main

@@ -16,10 +16,15 @@ from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.non_finite_scan import NonFinite, names_text
 from ftrain.checkpoint.protocol.marks import Mark, MarkKind
-from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
-from ftrain.launch.common.checkpoints.checkpoint_location import copies_of, open_place, place_text
+from ftrain.launch.common.checkpoints.checkpoint_location import (
+    copies_of,
+    open_place,
+    place_text,
+    survey_job,
+)
+from ftrain.launch.common.checkpoints.saved_runs import read_runs, records_in
 from ftrain.launch.common.output.formatting import (
     age_text,
     count_text,
@@ -27,7 +32,7 @@ from ftrain.launch.common.output.formatting import (
     progress_bar,
     size_text,
 )
-from ftrain.runtime.extensions.experiment.records import Record, several_trainers
+from ftrain.runtime.extensions.experiment.records import Record
 
 _COLUMNS = ("step", "age", "location", "ranks", "size", "complete", "verified", "")
 _OPTIMIZER = "optim"  # how the names of optimizer state begin
@@ -256,12 +261,16 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
     """
     with ExitStack() as stack:
         store = stack.enter_context(open_place(place))
+        survey = survey_job(store)
         version = store.find(step)
-        survey = store.survey()
         passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
         mark = next((one.mark for one in survey.marked if one.version.key == version.key), None)
         readers = all_readable(stack.enter_context(store.opened(version)))
-        tensors, (trainer,) = catalogue(readers), _trainers(store, [version])
+        tensors = catalogue(readers)
+        runs = read_runs(store, survey)
+        trainer = runs.holder(version) if runs.has_several else None
+        if runs.has_several and mark is not None:  # later steps have taken its number
+            trainer = next(reversed(records_in(readers[0])), None)
         told = _told(store, version, mark, readers, tensors) | {"not_used": list(passed)}
         told["trainer"] = trainer and trainer.number
     if as_json:
@@ -308,24 +317,18 @@ def layout_text(tensor: SavedTensor) -> str:
 
 def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
     """Every version whose manifest can be read, newest first, and a message for each damage."""
-    survey = store.survey()
+    survey = survey_job(store)
     pinned = store.pinned()
+    runs = read_runs(store, survey)
     rows = [_Row(store, version) for version in (*survey.versions, *survey.incomplete)]
     rows += [_Row(store, version, counts=False) for version in survey.hidden]
     rows += [_Row(store, one.version, counts=False, mark=one.mark) for one in survey.marked]
     rows += [_Row(store, one.version, damage=one.damage) for one in survey.damaged]
     for row in rows:
         row.pinned = row.version.key in pinned
-    for row, trainer in zip(rows, _trainers(store, [row.version for row in rows]), strict=True):
-        row.trainer = trainer if row.counts else None
+        row.trainer = runs.holder(row.version) if row.counts and runs.has_several else None
     rows.sort(key=lambda row: row.version.key, reverse=True)
-    return rows, list(survey.defects)
-
-
-def _trainers(store: VersionStore, versions: list[PublishedVersion]) -> list[Record | None]:
-    """The trainer whose state each checkpoint holds, if the program has several."""
-    records = several_trainers(store.directory) if isinstance(store, DurableStore) else []
-    return [next((one for one in records if one.covers(v.step)), None) for v in versions]
+    return rows, [*survey.defects, *filter(None, [runs.problem])]
 
 
 def _folder(store: VersionStore, version: PublishedVersion) -> str:

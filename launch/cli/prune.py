@@ -11,7 +11,7 @@ from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import Survey, VersionStore, find_version
 from ftrain.comms.errors import UsageError
-from ftrain.launch.common.checkpoints.checkpoint_location import open_place, store_text
+from ftrain.launch.common.checkpoints.checkpoint_location import open_place, store_text, survey_job
 from ftrain.launch.common.checkpoints.copied_runs import check_change
 from ftrain.launch.common.output.formatting import size_text
 
@@ -50,7 +50,7 @@ def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
 
 
 def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
-    survey = store.survey()
+    survey = survey_job(store)
     pinned = set(store.pinned())
     pins = [(find_version(survey, store.name, step).key, True) for step in request.pin]
     pins += [(key, False) for step in request.unpin for key in _pinned_at(step, pinned, store.name)]

@@ -25,6 +25,7 @@ from ftrain.launch.common.checkpoints.checkpoint_location import (
     is_address,
     open_place,
     store_text,
+    survey_job,
 )
 from ftrain.launch.common.checkpoints.copied_runs import check_change, remote_conflict
 from ftrain.runtime.extensions.trackers.history import forget_logged_values
@@ -53,7 +54,7 @@ def rollback(
         if isinstance(store, DurableStore):
             check_change(place, store.directory)
             _hold(stack, Path(place), store)
-        stores, surveys, notes = [store], [store.survey()], []
+        stores, surveys, notes = [store], [survey_job(store)], []
         copies = copies_of(place)
         if copies and (conflict := remote_conflict(Path(place), copies)):
             notes.append(f"{conflict}; they are left as they are")

@@ -14,8 +14,15 @@ from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.files.run_files import make_run_directory
-from ftrain.launch.common.checkpoints.checkpoint_location import is_address, new_place, open_place
+from ftrain.launch.cli.exported_run import ExportedRun
+from ftrain.launch.common.checkpoints.checkpoint_location import (
+    is_address,
+    new_place,
+    open_place,
+    survey_job,
+)
 from ftrain.launch.common.checkpoints.copied_runs import check_change
+from ftrain.launch.common.checkpoints.saved_runs import read_runs, records_in
 from ftrain.launch.common.output.formatting import parse_size, progress_bar, size_text
 
 if TYPE_CHECKING:
@@ -54,19 +61,21 @@ def export_version(
     from ftrain.runtime.integrations.interop.whole import whole_version
 
     with open_place(place) as store:
+        survey = survey_job(store)
         version = store.find(step)
-        survey = store.survey()
+        runs = read_runs(store, survey)
         older = [v for v in survey.versions if v.key < version.key] if step is None else []
         passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
         while True:
             try:
                 with whole_version(store.opened(version)) as whole:
+                    run = ExportedRun.of(runs, version, records_in(whole.files[0]))
                     items, write, note = _plan(
                         kind, whole, None if everything else model, target, shard_bytes
                     )
                     tensors = [item for item in items if item.is_tensor and not item.tied_to]
                     total = sum(item.nbytes for item in tensors)
-                    with progress_bar(f"exporting step {version.step}", total) as progress:
+                    with progress_bar(f"exporting {run.step_text}", total) as progress:
                         write(progress)
                     repaired = list(whole.repaired)
                 break
@@ -79,11 +88,11 @@ def export_version(
     text += [f"{text}: taken from another copy" for text in repaired]
     text += [str(one) for one in survey.marked if one.version.key == version.key]
     text += [note] if note else []
-    text.append(
-        f"step {version.step}: {len(tensors)} tensors, {size_text(total)}, written to {out}"
-    )
+    text += run.notes()
+    text.append(f"{run.step_text}: {len(tensors)} tensors, {size_text(total)}, written to {out}")
     return {
         "step": version.step,
+        **run.as_json(),
         "out": out,
         "format": kind,
         "tensors": len(tensors),

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ftrain.checkpoint.file_io.directory import numbered
+from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.checkpoint.storage.versions import VersionStore
+from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
 from ftrain.comms.job import read_job
 from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
 from ftrain.launch.common.run_files.run_directory import group_directories
 
 _CHECKPOINTS = "checkpoints"  # in a run directory, unless checkpoint.dir says something else
+_IN_GROUP = re.compile(r"group-([0-9]{1,9})/")
 
 # Somebody waits for the command: he is told sooner than a run would be that a store is not there.
 # obstore tries each request three times by itself.
@@ -56,6 +59,25 @@ def open_place(text: str, *, patient: bool = True) -> Iterator[VersionStore]:
         yield RemoteStore(place)
     finally:
         place.close()
+
+
+def survey_job(store: VersionStore) -> Survey[PublishedVersion]:
+    """The store's survey; ``RunDirectoryError`` for a fleet's prefix, which would look empty."""
+    survey = store.survey()
+    if not survey.fence and (groups := group_prefixes(store)):
+        raise RunDirectoryError(
+            f"{store.name} has checkpoints for each replica group: say {store.name}/{groups[0]}"
+        )
+    return survey
+
+
+def group_prefixes(store: VersionStore) -> list[str]:
+    """The names of the replica groups that have uploaded below an object store's prefix."""
+    from ftrain.checkpoint.remote.store import RemoteStore
+
+    names = store.place.sizes() if isinstance(store, RemoteStore) else {}
+    numbers = {int(found[1]) for found in map(_IN_GROUP.match, names) if found}
+    return [f"group-{number}" for number in sorted(numbers)]
 
 
 def new_place(text: str) -> DurableStore:

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from ftrain.checkpoint.file_io.directory import explained
+from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.remote.client import StoreClient
 from ftrain.checkpoint.remote.protocol.messages import (
     StoreAskRecords,
@@ -22,6 +23,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreRecords,
 )
 from ftrain.checkpoint.remote.records import RECORDS_NAME
+from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop
@@ -159,23 +161,7 @@ class BucketRecords:
         return answer
 
     def _decode(self, answer: StoreRecords) -> dict[str, FileCopy]:
-        if answer.content is None:
-            return {}
-        try:
-            stored = msgspec.msgpack.decode(answer.content, type=_Stored)
-        except BAD_INPUT:
-            raise self._damaged() from None
-        records = {one.name: one for one in stored.records if is_uploaded(one.name)}
-        if any(one.content() is None for one in records.values()):
-            raise self._damaged()
-        return after_rollback(records) if answer.rollback > stored.rollback else records
-
-    def _damaged(self) -> CorruptionError:
-        return CorruptionError(
-            f"{self._client.name}/{RECORDS_NAME} is damaged. It has the run's tracker ids and"
-            " skipped batches, and lists the checkpoints that must not be restored: restore the"
-            " object, or delete it to continue without those"
-        )
+        return _decode(answer.content, answer.rollback, self._client.name)
 
     def _has_seen(self, answer: StoreRecords) -> bool:
         with suppress(OSError):
@@ -185,6 +171,37 @@ class BucketRecords:
     def _note_seen(self, content: bytes | None) -> None:
         with suppress(OSError):  # without the digest, the next transfer merges both sides
             write_atomically(self._digest_path, _digest(content))
+
+
+def read_uploaded(store: RemoteStore, newest: VersionKey | None) -> dict[str, FileCopy]:
+    """The records as a new machine gets them with the ``newest`` checkpoint.
+
+    Blocks, and only reads.  Raises CorruptionError and ObjectStoreError.
+    """
+    content = store.place.get(RECORDS_NAME)
+    rollback = store.marks().rollback if content is not None else None
+    return resumed_at(_decode(content, rollback.fence if rollback else 0, store.name), newest)
+
+
+def _decode(content: bytes | None, rollback: int, place: str) -> dict[str, FileCopy]:
+    if content is None:
+        return {}
+    try:
+        stored = msgspec.msgpack.decode(content, type=_Stored)
+    except BAD_INPUT:
+        raise _damaged(place) from None
+    records = {one.name: one for one in stored.records if is_uploaded(one.name)}
+    if any(one.content() is None for one in records.values()):
+        raise _damaged(place)
+    return after_rollback(records) if rollback > stored.rollback else records
+
+
+def _damaged(place: str) -> CorruptionError:
+    return CorruptionError(
+        f"{place}/{RECORDS_NAME} is damaged. It has the run's tracker ids and"
+        " skipped batches, and lists the checkpoints that must not be restored: restore the"
+        " object, or delete it to continue without those"
+    )
 
 
 def _digest(content: bytes | None) -> bytes:

@@ -64,8 +64,8 @@ def resumed_at(records: Mapping[str, FileCopy], newest: VersionKey | None) -> di
     kept = {name: one for name, one in records.items() if not (is_behind and _is_finish(one))}
     if not lost:
         return kept
-    reopened = [_reopened(one) if one in lost else one for one in trainers]
-    kept[TRAINERS] = records[TRAINERS].changed_to(msgspec.json.encode(reopened))
+    trainers = [reopened(one) if one in lost else one for one in trainers]
+    kept[TRAINERS] = records[TRAINERS].changed_to(msgspec.json.encode(trainers))
     for name in {f"{CHECKPOINTS}/{one.token}.new-run" for one in lost} & records.keys():
         if records[name].content() == RunEnd.SCRIPT_ENDED.encode():
             kept[name] = records[name].changed_to(RunEnd.NOT_YET.encode())
@@ -77,7 +77,8 @@ def resumed_at(records: Mapping[str, FileCopy], newest: VersionKey | None) -> di
     return kept
 
 
-def _reopened(record: Record) -> Record:
+def reopened(record: Record) -> Record:
+    """The record of a run or trainer whose end is in no checkpoint."""
     return replace(record, last_step=-1, ended=False, returned=False, checkpoint=None)
 
 

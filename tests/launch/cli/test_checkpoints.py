@@ -210,7 +210,7 @@ def test_the_newest_version_that_is_sound_is_exported(
         code, text = shown("export", "--to", kind, run, tmp_path / kind)
         lines = text.splitlines()
         assert code == 0
-        assert lines[-1].startswith("step 20: ")
+        assert lines[-1].startswith("step 20 of run run: ")
         assert all(line.startswith("not used: ") for line in lines[:-1])
         for damage in ("60/rank1.seg", "50/rank0.seg", "40/rank1.seg", "30.json"):
             assert sum(damage in line for line in lines) == 1
