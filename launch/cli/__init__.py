@@ -4,7 +4,7 @@
 ``launch/supervisor/``, and ``ftrain status`` in ``launch/reporting/``.
 
 - ``commands.py``: the entry point, which chooses the subcommand.
-- ``newest_run.py``: finds the run when a command is given no run directory.
+- ``newest_run.py``: finds the run when a command is given no run directory, and refuses a URI.
 - ``durations.py``: parses an option's time, such as ``10m``.
 
 Before a run:

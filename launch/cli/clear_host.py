@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ftrain.comms.errors import RunDirectoryError, UsageError
+from ftrain.launch.cli.newest_run import require_run_dir
 from ftrain.launch.common.run_files.bad_hosts import (
     bad_hosts_file,
     read_bad_hosts,
@@ -25,6 +26,7 @@ def clear_host_command(tokens: Sequence[str]) -> int:
     parser.add_argument("run_dir", metavar="RUN_DIR", help="the run directory")
     parser.add_argument("host", metavar="HOST", help="its name, as ftrain status lists it")
     found = parser.parse_args(tokens)
+    require_run_dir(found.run_dir)
     run_dir = Path(found.run_dir)
     directories = group_directories(run_dir) or [run_dir]
     if not any((one / "state").is_dir() for one in directories):

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import ftrain
 from ftrain.comms.errors import FtrainError, UsageError
-from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
+from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest, require_run_dir
 from ftrain.launch.supervisor.options import Parser
 
 _HELP = """\
@@ -25,7 +26,7 @@ Fault-tolerant training of PyTorch scripts.
                          check that a script resumes exactly (ftrain verify --help)
   explore [--budget 10m] -- [launch options] train.py [its arguments]
                          search a job for cascading failures (ftrain explore --help)
-  status [RUN_DIR]       show a run's processes and progress (--json, --watch)
+  status [RUN_OR_URI]    show a run's processes and progress (--json, --watch)
   save RUN_DIR           have a running job write a checkpoint and upload it
   stop RUN_DIR           have a running job save and stop, and keep schedulers from restarting it
   clear-host RUN_DIR HOST
@@ -123,11 +124,26 @@ def _explore(tokens: Sequence[str]) -> int:
 
 def _status(tokens: Sequence[str]) -> int:
     parser = Parser(prog="ftrain status", description="Show a run's processes and progress.")
-    parser.add_argument("run_dir", nargs="?", metavar="RUN_DIR", help=RUN_DIR_HELP)
+    parser.add_argument(
+        "run_dir",
+        nargs="?",
+        metavar="RUN_OR_URI",
+        help=f"{RUN_DIR_HELP}, or the URI in checkpoint.remote",
+    )
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--json", action="store_true", help="print the result as JSON")
     form.add_argument("--watch", action="store_true", help="refresh until the run ends")
     found = parser.parse_args(tokens)
+    from ftrain.launch.common.checkpoints.checkpoint_location import is_address
+
+    if is_address(found.run_dir or ""):
+        if found.watch:
+            raise UsageError("--watch needs a run directory: leave it out to see a URI's status")
+        from ftrain.launch.cli.checkpoints import run_interruptible
+        from ftrain.launch.reporting.bucket_status import show_bucket_status
+
+        show = partial(show_bucket_status, found.run_dir, as_json=found.json)
+        return run_interruptible(show, lambda: None)
     found.run_dir = given_or_newest(found.run_dir)
     if found.watch:
         from ftrain.launch.reporting.watch import watch_status
@@ -167,6 +183,7 @@ def _inject(tokens: Sequence[str]) -> int:
         "fault", nargs="+", metavar="key=value", help="the fault: kind, rank, node, group, ..."
     )
     found = parser.parse_args(tokens)
+    require_run_dir(found.run_dir)
     from ftrain.launch.cli.inject import inject
 
     return inject(found.run_dir, found.fault)

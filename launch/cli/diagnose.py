@@ -14,6 +14,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.job import read_job
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DetectionConfig
+from ftrain.launch.cli.newest_run import require_run_dir
 from ftrain.launch.common.run_files.events import VerdictEvent, event_fields
 from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
 from ftrain.launch.common.run_files.telemetry_log import (
@@ -39,6 +40,7 @@ def diagnose_command(tokens: Sequence[str]) -> int:
     )
     parser.add_argument("--json", action="store_true", help="print the verdicts as JSON")
     found = parser.parse_intermixed_args(tokens)
+    require_run_dir(found.run_dir)
     changed = _changed(found.overrides)
     root = Path(found.run_dir).expanduser()
     verdicts: list[tuple[str, VerdictEvent]] = []

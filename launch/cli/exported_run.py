@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
-from ftrain.launch.common.checkpoints.saved_runs import SavedRuns
+from ftrain.launch.common.checkpoints.saved_runs import SavedRuns, step_text
 from ftrain.runtime.extensions.experiment.records import Record
 
 _OTHERS_SHOWN = 5
@@ -28,11 +28,8 @@ class ExportedRun:
 
     @property
     def step_text(self) -> str:
-        """Such as "step 40 of run 2, stored as step 100"."""
-        step = self.version.step
-        if self.record is None:
-            return f"step {step} of run {self.version.manifest.run_id}"
-        return self.record.at(step) + f", stored as step {step}" * bool(self.record.offset)
+        """The run and its own step."""
+        return step_text(self.version, self.record)
 
     def notes(self) -> list[str]:
         """Lines for a user who may expect the final weights of the only run."""

@@ -20,8 +20,8 @@ import msgspec
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import briefly, off_loop
-from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.cli.durations import seconds
+from ftrain.launch.cli.newest_run import require_run_dir
 from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
 from ftrain.launch.common.run_files.status_file import Presence, Status, read_status_file
 from ftrain.launch.common.run_files.user_requests import (
@@ -59,7 +59,7 @@ def request_command(action: Action, tokens: Sequence[str]) -> int:
     found = parser.parse_args(tokens)
     if not found.run_dir:
         raise RunDirectoryError("RUN_DIR is empty: name the job's run directory")
-    require_local_path("RUN_DIR", found.run_dir, "name the run directory on one of the job's hosts")
+    require_run_dir(found.run_dir)
     return asyncio.run(_request(action, Path(found.run_dir), seconds("--timeout", found.timeout)))
 
 

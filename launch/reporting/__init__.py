@@ -22,6 +22,7 @@ Recording and summarizing:
 ``ftrain status``:
 
 - ``status.py``: the state of a run, read without contacting its processes.
+- ``bucket_status.py``: the state of a run, from its object store alone.
 - ``watch.py``: ``--watch``, which refreshes the status until the run ends.
 - ``hosts.py``: which hosts are alive, and how their launches ended.
 - ``local_nodes.py``: the job's processes on this host.

@@ -10,7 +10,7 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import briefly
 from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
 from ftrain.launch.common.output.step_numbers import StepNumbers
-from ftrain.runtime.extensions.experiment.records import several_trainers
+from ftrain.runtime.extensions.experiment.records import Record, several_trainers
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,16 +78,18 @@ def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
         records = several_trainers(versions_folder(run_dir))
     except FtrainError:
         return ()  # never launched, or another user's
-    return tuple(
-        TrainerStatus(
-            one.number,
-            one.name,
-            one.identity.output,
-            one.first_step,
-            one.last_step,
-            one.ended,
-            one.checkpoint[1] if one.checkpoint else -1,
-            one.offset,
-        )
-        for one in records
+    return tuple(map(trainer_status, records))
+
+
+def trainer_status(record: Record) -> TrainerStatus:
+    """What the commands show of a record."""
+    return TrainerStatus(
+        record.number,
+        record.name,
+        record.identity.output,
+        record.first_step,
+        record.last_step,
+        record.ended,
+        record.checkpoint[1] if record.checkpoint else -1,
+        record.offset,
     )

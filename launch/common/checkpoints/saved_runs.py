@@ -87,6 +87,13 @@ def records_in(file: SegmentReader) -> list[Record]:
     return []
 
 
+def step_text(version: PublishedVersion, holder: Record | None) -> str:
+    """Such as "step 40 of run 2, stored as step 100"; without a ``holder``, with the run's id."""
+    if holder is None:
+        return f"step {version.step} of run {version.manifest.run_id}"
+    return holder.at(version.step) + f", stored as step {version.step}" * bool(holder.offset)
+
+
 def _listed(store: VersionStore, newest: PublishedVersion | None) -> list[Record]:
     if isinstance(store, DurableStore):
         return read_trainers(store.directory)

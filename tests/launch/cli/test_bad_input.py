@@ -72,6 +72,15 @@ def test_an_interpreter_before_the_script(refused: Refused) -> None:
         ("init s3://bucket/project", "DIR must be a local path"),
         ("init train.py", "a file is in the way"),
         ("status", "there is no run in ./ftrain-runs"),
+        ("status --watch s3://key:hidden@bucket/run", "--watch needs a run directory"),
+        ("status http://key:hidden@bucket/run", "write a URI such as s3://"),
+        ("report s3://key:hidden@bucket/run", "`ftrain status URI`"),
+        ("report --anonymous s3://key:hidden@bucket/run", "`ftrain status URI`"),
+        ("diagnose gs://bucket/run", "name the run directory on one of the job's hosts"),
+        ("save s3://key:hidden@bucket/run", "name the run directory on one of the job's hosts"),
+        ("stop az://container/run", "name the run directory on one of the job's hosts"),
+        ("clear-host s3://bucket/run host", "name the run directory on one of the job's hosts"),
+        ("inject s3://bucket/run kind=sigkill", "name the run directory on one of the job's hosts"),
     ],
 )
 def test_a_place_that_is_no_local_directory(refused, folder, line, message):

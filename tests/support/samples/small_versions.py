@@ -38,12 +38,17 @@ def save(
     world_size: int = 2,
     rows: int = 400,
     left_out: str = "",
+    experiment: bytes = b"",
 ) -> DurableVersion:
-    """Publish the version of a step; rank 0 alone writes its part of ``left_out``."""
+    """Publish the version of a step; rank 0 alone writes its part of ``left_out``.
+
+    ``experiment``: the encoded records of its runs.
+    """
     tensors = weights(step, rows)
     buffers = {"model": {"seen": torch.tensor(step)}}
     layout = encode_tree({})
     state = {"layout": layout, "buffers": buffers, "groups": {}, "numbers": {}, "objects": {}}
+    small = {"state": state} | ({"experiment": experiment} if experiment else {})
     store.begin_fence(fence, "run", None)
     for rank in range(world_size):
         parts: dict[str, torch.Tensor] = {}
@@ -64,7 +69,7 @@ def save(
         plan = ImagePlan(lay_out(segments), (Share("0", 0, 0, 1),), 0, CHUNK_BYTES)
         version = VersionId(fence, step)
         identity = ImageIdentity("run", TOPOLOGY, version, rank, world_size, 0, os.getpid())
-        store.write_tensors(fence, identity, plan, _views(parts), encode_tree({"state": state}))
+        store.write_tensors(fence, identity, plan, _views(parts), encode_tree(small))
     store.publish_written(fence, VersionId(fence, step), "run", world_size)
     return store.stated(store.where((fence, step)))
 
