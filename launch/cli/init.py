@@ -46,6 +46,8 @@ def init_command(tokens: Sequence[str]) -> int:
             if is_new := _create(target, source.read_bytes()):
                 written.append(source.name)
             print(f"wrote {target}" if is_new else f"kept {target}, which exists")
+    if "skypilot.yaml" in written:
+        print("\nIn skypilot.yaml, set infra to your bucket's cloud and region.")
     if "train.py" in written:
         print("\nThis trains on two ranks, and kills one of them at step 50:\n")
         print(f"  cd {shlex.quote(str(directory))} && {_LAUNCH}")

@@ -51,11 +51,20 @@ def problems(monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_file_fits_skypilots_schema(task, problems):
+def test_the_file_fits_skypilots_schema_once_the_region_is_filled_in(task, problems):
+    assert {problem.path[-1] for problem in problems(task)} == {"infra"}
+    task["resources"]["infra"] = "aws/us-east-2"
     assert problems(task) == []
+    # A recovery chooses among the task's resources, so nothing may offer another place.
+    assert not task["resources"].keys() & {"any_of", "ordered", "cloud", "region", "zone"}
     assert problems(task | {"nodes": 3})
     task["resources"]["job_recovery"]["recover_on_exit_code"] = 75
     assert problems(task)
+
+
+def test_init_asks_for_the_region(tmp_path, capsys):
+    main(["init", str(tmp_path), "--skypilot"])
+    assert "set infra to your bucket's cloud and region" in capsys.readouterr().out
 
 
 def run_script(task, folder, code):

@@ -1,5 +1,5 @@
 # A managed job on spot machines that share only a bucket. See docs/reference/clusters.md.
-# Put ftrain's wheel beside train.py, and launch from that folder:
+# Fill in `infra` below, put ftrain's wheel beside train.py, and launch from that folder:
 #
 #   pip wheel --no-deps PATH_TO_FTRAIN
 #   export FTRAIN_SECRET=$(openssl rand -hex 32)
@@ -11,7 +11,9 @@ num_nodes: 3
 workdir: .
 
 resources:
-  infra: aws # change SPOT with it
+  # Such as aws/us-east-2 or gcp/us-central1; change SPOT with the cloud. Without the region,
+  # SkyPilot may start or recover the job in any other, where every uploaded byte is billed.
+  infra: CLOUD/REGION_OF_THE_BUCKET
   accelerators: L4:1
   use_spot: true
   job_recovery:
