@@ -23,7 +23,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.host.process import run_in_background
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.snapshot.lanes import BACKGROUND_LANES_MAX, Lanes
+from ftrain.snapshot.lanes import BACKGROUND_LANES_MAX, Lanes, Load
 from ftrain.snapshot.protocol.messages import (
     Flush,
     Flushed,
@@ -46,6 +46,7 @@ class Written:
     nbytes: int
     seconds: float
     cost_s: float  # of training on all cores: the writers' CPU time over the number of cores
+    busy_share: float = 1.0  # of the cores, meanwhile
 
 
 async def report_progress(
@@ -306,6 +307,7 @@ class Flusher:
         total = cache(partial(bytes_to_write, views, writers))
         reporting = loop.create_task(report_progress(self._pace, self._answer, total))
         process_s = time.process_time()
+        load = Load()
         try:
             files = await loop.run_in_executor(self._thread, writing.write, views)
             answer = Flushed(flush.version, version, flush.fence, tuple(files))
@@ -313,7 +315,8 @@ class Flusher:
             seconds, cpu_s = time.monotonic() - began_s, writing.cpu_s
             if not durable.is_local:  # the storage client has threads of its own
                 cpu_s = time.process_time() - process_s
-            self._on_written(Written(version, nbytes, seconds, cpu_s / (os.cpu_count() or 1)))
+            cost_s = cpu_s / (os.cpu_count() or 1)
+            self._on_written(Written(version, nbytes, seconds, cost_s, load.busy_share()))
             if version in self._withdrawn:
                 why = f"step {version.step} was withdrawn"
                 answer = FlushRefused(flush.version, flush.fence, why)

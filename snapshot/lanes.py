@@ -46,16 +46,36 @@ class Cores:
         return max(1, min(int(free / 2), BACKGROUND_LANES_MAX))
 
 
+class Load:
+    """Measures how busy this process's cores are from now on."""
+
+    def __init__(self) -> None:
+        self._began_s = time.monotonic()
+        self._idle_s = _idle_s()
+
+    def busy_share(self) -> float:
+        """1 if that is unknown, as under a CPU quota, which leaves idle cores out of reach."""
+        cores = len(os.sched_getaffinity(0))
+        elapsed_s = time.monotonic() - self._began_s
+        if usable_cores() < cores or elapsed_s <= 0:
+            return 1.0
+        idle_share = (_idle_s() - self._idle_s) / (cores * elapsed_s)
+        return min(1.0, max(0.0, 1 - idle_share))
+
+
 def _others_busy_s() -> float:
     """The CPU time that other processes have spent on this one's cores."""
+    return len(os.sched_getaffinity(0)) * time.monotonic() - _idle_s() - time.process_time()
+
+
+def _idle_s() -> float:
     names = {f"cpu{core}" for core in os.sched_getaffinity(0)}
     try:
         with open("/proc/stat") as file:
             rows = [line.split() for line in file if line.partition(" ")[0] in names]
     except OSError:
         rows = []
-    idle_s = sum(int(row[4]) + int(row[5]) for row in rows) / os.sysconf("SC_CLK_TCK")
-    return len(names) * time.monotonic() - idle_s - time.process_time()
+    return sum(int(row[4]) + int(row[5]) for row in rows) / os.sysconf("SC_CLK_TCK")
 
 
 class Lanes:

@@ -15,6 +15,9 @@ _INTERVAL_UPLOADS_MIN = 1.25
 # An upload shares the network with training.  That is not measured, so it is assumed to cost at
 # least this share of its duration.
 _COST_SHARE_MIN = 0.005
+# An upload's CPU time slows training as far as the cores are busy.  Idle ones still share caches
+# and memory with training, so at least this share of that time is assumed to count.
+_BUSY_SHARE_MIN = 0.25
 # The rest of a notice is for hearing it, ending the step, and publishing.
 _NOTICE_SHARE_MAX = 0.75
 # Notices are best effort, so this share of the machines is assumed to vanish without one.
@@ -28,11 +31,14 @@ class Machines:
     launch: str = ""  # the newest; "" if it has ended without losing its machines
     trained_s: float = 0.0
     losses: int = 0
+    replaced: bool = False  # the newest launch began with such a loss
 
     def after_launch(self, launch: str, *, same_disk: bool) -> Machines:
         """The history once ``launch`` has begun, on the previous launch's disk or another."""
-        lost = self.launch not in ("", launch) and not same_disk
-        return replace(self, launch=launch, losses=self.losses + lost)
+        if launch == self.launch:
+            return self
+        lost = bool(self.launch) and not same_disk
+        return replace(self, launch=launch, losses=self.losses + lost, replaced=lost)
 
     @property
     def lifetime_s(self) -> float:
@@ -43,6 +49,14 @@ class Machines:
 def fits_notice(upload_s: float, notice_s: float) -> bool:
     """Whether a stop can save within a notice."""
     return upload_s < _NOTICE_SHARE_MAX * notice_s
+
+
+def upload_cost_s(snapshot_s: float, cpu_s: float, busy_share: float) -> float:
+    """The training time that an upload takes, with its snapshot.
+
+    ``cpu_s`` is its CPU time over the number of cores, of which ``busy_share`` were busy meanwhile.
+    """
+    return snapshot_s + cpu_s * max(busy_share, _BUSY_SHARE_MIN)
 
 
 def upload_interval_s(

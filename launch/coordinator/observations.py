@@ -49,6 +49,7 @@ class Observations:
         written: the newest write of a node's part of a checkpoint.
         copied: the newest upload.
         copied_step: the step of this launch's newest upload.
+        uploads_s: the time of the write and that of the upload, for this launch's two newest ones.
         first_step: the step that the launch began with; None until every rank has done a step.
         audits_ended: whether an audit has turned the later ones off.
         snapshot_bytes: the size of one snapshot, by node rank.
@@ -69,6 +70,7 @@ class Observations:
     interval: Interval | None = None
     lapses: dict[str, Lapse] = field(default_factory=dict)
     troubles: dict[str, int] = field(default_factory=dict)
+    uploads_s: tuple[tuple[float, float], ...] = ()
 
     @classmethod
     def of(cls, run: RunSummary, launch: str) -> Observations:
@@ -104,7 +106,11 @@ class Observations:
             case WrittenEvent():
                 return replace(self, written=event)
             case CopiedEvent():
-                return replace(self, copied=event, copied_step=event.step)
+                uploads_s = self.uploads_s
+                if event.took_s:
+                    write_s = self.written.data.seconds if self.written else 0.0
+                    uploads_s = (*uploads_s[-1:], (write_s, event.took_s))
+                return replace(self, copied=event, copied_step=event.step, uploads_s=uploads_s)
             case RunningEvent() if self.first_step is None:
                 return replace(self, first_step=event.first_step)
             case AuditEvent(data=verdict) if verdict.outcome.ends_audits:

@@ -23,6 +23,13 @@ def test_the_page_has_the_calculated_losses(spot, costly):
         assert " | ".join([f"{hours} h", *(f"{100 * share:.2f} %" for share in shares)]) in page
 
 
+@pytest.mark.parametrize("busy_share", [0.5, 1.0])
+def test_the_page_has_the_losses_on_busier_cores(spot, busy_share):
+    page = (ROOT / "docs/reference/benchmarks.md").read_text()
+    rows = [spot.losses(hours, costly=False, busy_share=busy_share) for hours in spot.LIFETIMES_H]
+    assert "{:.2f}, {:.2f} and {:.2f} %".format(*(100 * row["No notice"] for row in rows)) in page
+
+
 @pytest.mark.slow
 def test_every_byte_of_the_state_is_counted(spot):
     ratios = spot.downloads(width=96)

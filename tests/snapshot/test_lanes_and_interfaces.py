@@ -1,6 +1,7 @@
 """How many lanes a host gets, and which interfaces they use."""
 
 import asyncio
+import os
 import threading
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -13,7 +14,7 @@ from ftrain.comms.errors import PeerLostError, UsageError
 from ftrain.comms.transport.addresses import check_interfaces, interface_names
 from ftrain.comms.transport.channel import Identity, serve
 from ftrain.snapshot import lanes
-from ftrain.snapshot.lanes import Cores, Lanes
+from ftrain.snapshot.lanes import Cores, Lanes, Load
 from ftrain.snapshot.network import Connections, Interfaces, Network
 from ftrain.snapshot.protocol.messages import InterfacesAnswer
 
@@ -28,6 +29,23 @@ def test_background_lanes_follow_the_cores_that_training_leaves_free(monkeypatch
     for busy, expected in ((16, (16, 6)), (56, (4, 1)), (64, (1, 1)), (40, (12, 3))):
         host.now_s, host.busy_s = host.now_s + 2, host.busy_s + 2 * busy
         assert (whole.beside_training(), quarter.beside_training()) == expected
+
+
+@pytest.mark.parametrize(
+    ("usable", "idle_s", "share"), [(64, 480, 0.25), (64, 0, 1), (64, 650, 0), (8, 480, 1)]
+)
+def test_the_load_counts_only_idle_cores_that_no_quota_withholds(
+    monkeypatch, usable, idle_s, share
+):
+    host = SimpleNamespace(now_s=5, idle_s=1000)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
+    monkeypatch.setattr(lanes, "usable_cores", lambda: usable)
+    monkeypatch.setattr(lanes, "time", SimpleNamespace(monotonic=lambda: host.now_s))
+    monkeypatch.setattr(lanes, "_idle_s", lambda: host.idle_s)
+    load = Load()
+    host.now_s += 10
+    host.idle_s += idle_s
+    assert load.busy_share() == share
 
 
 def test_lanes_run_together_and_raise_only_when_all_have_stopped():

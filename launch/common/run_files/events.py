@@ -488,6 +488,7 @@ class WrittenData(Struct, frozen=True):
     version: VersionId | None = None
     nbytes: int = 0
     seconds: float = 0.0
+    busy_share: float = 1.0  # of the node's cores during the write; 1 if unknown
 
 
 class WrittenEvent(TextEvent, frozen=True, kw_only=True, tag="written"):

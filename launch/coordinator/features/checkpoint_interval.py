@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from ftrain.checkpoint.interval import Interval, Reason, best_interval_s, follows_writes, lost_share
 from ftrain.checkpoint.protocol.retention import VersionKey
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.run_files.events import (
@@ -64,6 +65,7 @@ class JobInterval(JobFeature):
         # The slowest node's write time, by checkpoint.
         self._write_s: dict[VersionId | None, float] = {}
         self._cost_known = False
+        self._uploads_directly = False
 
     @classmethod
     def for_job(cls, job: JobContext) -> Self:
@@ -102,6 +104,10 @@ class JobInterval(JobFeature):
                 self.give_advice()
             self._cost_known = bool(event.data.cost_s)
 
+    def on_direct_uploads(self, store: DurableStore) -> None:
+        """A write is an upload from now on, which an outage may stall."""
+        self._uploads_directly = True
+
     def give_advice(self) -> None:
         """Recommend another interval, if that would lose less time."""
         # The advice does not know that the machines may vanish.
@@ -122,10 +128,12 @@ class JobInterval(JobFeature):
         self._write_s = {}
         if write_s is None or not all(report.state is NodeState.RUNNING for report in reports):
             return
-        if any(report.protection.snapshot_steps for report in reports):
+        is_first_upload = self._uploads_directly and not self.current.write_s
+        if any(report.protection.snapshot_steps for report in reports) and not is_first_upload:
             self.adopt(self.current.after_write(self._config, write_s, pauses=False))
         else:
             # Snapshots are taken only for checkpoints, and must not become rarer for a slow disk.
+            # Nor does one upload show that a bucket is slow.
             self.adopt(Interval(self._config.every_s, write_s))
 
     def adopt(self, interval: Interval | None) -> None:

@@ -9,6 +9,7 @@ from ftrain.checkpoint.interval import (
     follows_writes,
     interval_for_rate_s,
 )
+from ftrain.checkpoint.protocol.upload_risk import upload_cost_s
 from ftrain.comms.protocol.messages import CheckpointEvery
 from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
@@ -70,6 +71,8 @@ class CheckpointRate(JobFeature):
             every_s = interval_for_rate_s(config, cost_s, mtbf_s, current_s)
             if every_s == config.every_s and interval.by_rate is None:
                 return None
+            if every_s == config.every_s and self._knows_lifetime():
+                return Interval(every_s, reason=Reason.PREEMPTIBLE)
             return Interval(every_s, reason=Reason.FAILURE_RATE)
         # `ftrain status` gives the reason once it makes a difference.
         matters = interval_for_rate_s(config, cost_s, mtbf_s) > config.every_s
@@ -84,15 +87,27 @@ class CheckpointRate(JobFeature):
         costs = [report.protection for report in job.machine.member_reports()]
         self._snapshot_s = max((cost.snapshot_s for cost in costs), default=0.0) or self._snapshot_s
         written = job.state.observed.current.written
-        cost_s = self._snapshot_s + (written.data.cost_s if written else 0.0)
+        cpu_s = written.data.cost_s if written else 0.0
         only_for_checkpoints = any(cost.overhead and not cost.snapshot_steps for cost in costs)
-        return cost_s, mtbf.any_s if only_for_checkpoints else mtbf.node_s
+        mtbf_s = mtbf.any_s if only_for_checkpoints else mtbf.node_s
+        if not self._knows_lifetime():
+            return self._snapshot_s + cpu_s, mtbf_s
+        cost_s = upload_cost_s(self._snapshot_s, cpu_s, written.data.busy_share if written else 1.0)
+        return cost_s, min(mtbf_s, job.features[UploadRisk].machines.lifetime_s)
+
+    def _knows_lifetime(self) -> bool:
+        """Whether the run's history counts its preemptions.
+
+        It misses those that a disk survives, so the end of the previous launch has to show that.
+        """
+        return self._job.features[UploadRisk].machines.replaced and takes_snapshots(self._job)
 
     def _reason_to_stay(self) -> Reason | None:
         """Why the failure rate must not lengthen the interval: it leaves out preemptions."""
         features = self._job.features
-        if self._config.spot.preemptible or features[UploadRisk].machines.losses:
-            return Reason.PREEMPTIBLE
-        if features[JobFailureRate].follows_unsaved_launch:
-            return Reason.UNSAVED_LAUNCH
+        if not self._knows_lifetime():
+            if self._config.spot.preemptible or features[UploadRisk].machines.losses:
+                return Reason.PREEMPTIBLE
+            if features[JobFailureRate].follows_unsaved_launch:
+                return Reason.UNSAVED_LAUNCH
         return None if follows_failures(self._config) else Reason.SETTING

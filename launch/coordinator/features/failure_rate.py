@@ -131,9 +131,11 @@ class JobFailureRate(JobFeature):
             self._store.write_later(FAILURE_HISTORY, self.history)
 
     def _estimate(self, nodes: int) -> Mtbf:
-        # Each rank counts as one GPU.  The published rates leave out preemptions.
+        # Each rank counts as one GPU.  The published rates leave out preemptions, but those don't
+        # matter to the snapshots of a single node, which vanish with it.
         gpus = nodes * self._local_world
-        published_s = 0.0 if self._config.spot.preemptible else published_mtbf_s(gpus)
+        outlives_preemptions = self._config.spot.preemptible and nodes > 1
+        published_s = 0.0 if outlives_preemptions else published_mtbf_s(gpus)
         return self.history.mtbf(nodes, self._config.checkpoint.mtbf_s, published_s)
 
     def _with_launch(self, history: FailureHistory) -> FailureHistory:

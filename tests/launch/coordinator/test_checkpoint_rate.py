@@ -13,6 +13,7 @@ from coordinated_job import running
 from test_coordinator_features import REPORT, Job
 
 from ftrain.checkpoint.interval import Interval, Reason
+from ftrain.checkpoint.protocol.upload_risk import Machines
 from ftrain.comms.protocol.messages import (
     CheckpointEvery,
     MemoryLevel,
@@ -52,7 +53,7 @@ class Run:
         job.log.announce.side_effect = lambda notice: self.log(parse_event(asdict(notice)))
         self.rate = SimpleNamespace(estimate=Mtbf(), follows_unsaved_launch=False)
         job.features[JobFailureRate] = self.rate
-        job.features[UploadRisk] = SimpleNamespace(machines=SimpleNamespace(losses=0))
+        job.features[UploadRisk] = SimpleNamespace(machines=Machines())
         self.new_coordinator()
         if write_s:
             first = Interval(job.spec.config.checkpoint.every_s)
@@ -67,10 +68,12 @@ class Run:
         self.interval._job = self.job
         self.feature = CheckpointRate(self.job)
 
-    def every_s(self, snapshot_s, write_cost_s=0.0, node_s=RARE, any_s=None, snapshot_steps=100):
+    def every_s(
+        self, snapshot_s, write_cost_s=0.0, node_s=RARE, any_s=None, snapshot_steps=100, busy=1.0
+    ):
         cost = ProtectionCost(overhead=0.001, snapshot_steps=snapshot_steps, snapshot_s=snapshot_s)
         self.job.machine.member_reports.return_value = (replace(REPORT, protection=cost),)
-        self.log(WrittenEvent(text="", data=WrittenData(write_cost_s)))
+        self.log(WrittenEvent(text="", data=WrittenData(write_cost_s, busy_share=busy)))
         self.rate.estimate = Mtbf(any_s or node_s, node_s)
         self.feature.look()
         return self.interval.every_s
@@ -147,7 +150,7 @@ def test_without_snapshots_the_pause_is_the_cost_and_any_failure_counts(tmp_path
 def test_five_minutes_stay_and_the_status_says_why(tmp_path, cause, words):
     run = Run(tmp_path, *[cause] * ("=" in cause))
     run.rate.follows_unsaved_launch = cause == "unsaved"
-    run.job.features[UploadRisk].machines.losses = int(cause == "lost disks")
+    run.job.features[UploadRisk].machines = Machines(losses=int(cause == "lost disks"))
     assert run.every_s(0.01) == 300
     assert run.status == []
     assert run.every_s(2.0) == 300
@@ -155,6 +158,30 @@ def test_five_minutes_stay_and_the_status_says_why(tmp_path, cause, words):
     assert line.startswith("checkpoints every 5.0 min, ")
     assert words in line
     assert run.told == run.job.announced == []
+
+
+def after_lost_machines(tmp_path, lifetime_h, *settings):
+    run = Run(tmp_path, "spot=other", *settings)
+    run.rate.follows_unsaved_launch = True
+    trained_s = (2 * lifetime_h - 2) * HOUR
+    run.job.features[UploadRisk].machines = Machines("1", trained_s, 1, replaced=True)
+    return run
+
+
+def test_after_a_loss_of_the_machines_the_interval_follows_their_lifetime(tmp_path):
+    assert after_lost_machines(tmp_path, 2).every_s(1.0, 1.0) == 300
+    run = after_lost_machines(tmp_path, 25)
+    assert run.every_s(1.0, 1.0) == 600
+    assert run.every_s(0.25, 1.0, busy=0.1) == 300
+    assert run.every_s(1.0, 1.0) == 600
+    assert run.every_s(1.0, 1.0, node_s=HOUR) == 300  # single hosts are lost more often
+    assert "may be preempted" in run.status[0]
+    assert run.told == [600, 300, 600, 300]
+
+
+@pytest.mark.parametrize("setting", ["snapshot=off", "checkpoint.remote_every_s=600"])
+def test_the_lifetime_does_not_lengthen_every_jobs_interval(tmp_path, setting):
+    assert after_lost_machines(tmp_path, 25, setting).every_s(1.0, 1.0) == 300
 
 
 @pytest.mark.parametrize("setting", ["every_s=300", "every_steps=10", "enabled=false"])

@@ -6,13 +6,14 @@ from unittest import mock
 
 import pytest
 from small_versions import save
-from test_coordinator_features import VERSION, Job
+from test_coordinator_features import REPORT, Job
 
 from ftrain.checkpoint.protocol.upload_risk import Machines, upload_interval_s
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import ObjectStoreError, UsageError
-from ftrain.comms.protocol.messages import JoinAnswer
+from ftrain.comms.protocol.messages import JoinAnswer, NodeState, ProtectionCost, VersionId
 from ftrain.launch.common.checkpoints.direct_uploads import InBucket, read_in_bucket
+from ftrain.launch.common.run_files.events import CopiedEvent, WrittenData, WrittenEvent
 from ftrain.launch.common.validation.joining import DirectoryCheck, JobBucket, check_directory
 from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
@@ -42,10 +43,24 @@ def job_with_bucket(tmp_path, *settings, direct=False):
     return job
 
 
-def measure(job, *, write_s, upload_s, cost_s=0.0):
-    written = mock.Mock(data=mock.Mock(seconds=write_s, cost_s=cost_s))
-    copied = mock.Mock(took_s=upload_s)
-    job.state.observed.current = Observations("1", written, copied, VERSION.step)
+def measure(job, *, write_s, upload_s, cost_s=0.0, busy_share=1.0, nbytes=12 * 10**9):
+    written = WrittenEvent(text="", data=WrittenData(cost_s, 0, None, 0, write_s, busy_share))
+    copied = CopiedEvent(fence=1, step=5, place="", bytes=nbytes, took_s=upload_s, behind_s=0)
+    job.state.observed.current = job.state.observed.current.after(written).after(copied)
+
+
+def warnings(job):
+    return [call.args[0] for call in job.log.announce_warning.call_args_list]
+
+
+def upload(job, risk, *times_s):
+    """The interval after each of these direct uploads."""
+    intervals_s = []
+    for upload_s in times_s:
+        measure(job, write_s=upload_s, upload_s=upload_s)
+        risk.look(1)
+        intervals_s.append(round(job.features[JobInterval].every_s))
+    return intervals_s
 
 
 def test_the_interval_follows_the_cost_and_the_lifetime_within_bounds():
@@ -75,7 +90,9 @@ def test_only_a_run_that_has_lost_its_disks_uploads_more_often(tmp_path, same_di
     job.log.run_summary.launches = {"1": None} if same_disk else {}
     risk = UploadRisk(job)
     risk.look(100)
-    assert risk.machines == Machines("2", 300, 0 if same_disk else 1)
+    assert risk.machines == Machines("2", 300, 0 if same_disk else 1, replaced=not same_disk)
+    assert risk.machines.after_launch("2", same_disk=True) == risk.machines
+    assert not risk.machines.after_launch("3", same_disk=True).replaced
     assert copies.follow_checkpoints.called != same_disk
     assert job.features[JobInterval].every_s == (300 if same_disk else 60)
 
@@ -100,12 +117,49 @@ def test_preemptible_machines_upload_after_a_minute_and_then_by_the_measured_cos
     for elapsed_s, requests in ((59, 0), (1, 1), (1, 1)):
         risk.look(elapsed_s)
         assert job.machine.checkpoint_due.call_count == requests
-    measure(job, write_s=30, upload_s=30, cost_s=1)
+    measure(job, write_s=20, upload_s=20, cost_s=1)
     risk.look(1)
     risk.look(1)
     assert job.features[JobInterval].every_s == pytest.approx(120, abs=1)
     (notice,) = job.announced
-    assert "uploading every 121 s: the run's machines are preemptible" in notice.text
+    assert "every 121 s, about 8.6 TB a day: the run's machines are preemptible" in notice.text
+
+
+@pytest.mark.parametrize(
+    ("snapshot_s", "busy_share", "every_s"),
+    [(0, 1.0, 240), (0, 0.5, 170), (0, 0.25, 120), (0, 0.0, 120), (1.25, 0.0, 180)],
+)
+def test_an_upload_costs_its_snapshot_and_its_cpu_time_as_far_as_the_cores_are_busy(
+    tmp_path, snapshot_s, busy_share, every_s
+):
+    job = job_with_bucket(tmp_path, "spot=other", direct=True)
+    cost = ProtectionCost(snapshot_s=snapshot_s)
+    job.machine.member_reports.return_value = (replace(REPORT, protection=cost),)
+    measure(job, write_s=20, upload_s=20, cost_s=4, busy_share=busy_share)
+    UploadRisk(job).look(1)
+    assert round(job.features[JobInterval].every_s) == every_s
+
+
+@pytest.mark.parametrize(
+    ("settings", "direct", "line"),
+    [
+        ("spot=ec2 checkpoint.every_s=76", True, "76 s, about 14 TB a day"),
+        ("spot=ec2 checkpoint.every_steps=50", True, "100 s, about 10 TB a day"),
+        ("spot=ec2 checkpoint.every_steps=1", True, "10 s, about 100 TB a day"),
+        ("spot=ec2 checkpoint.remote_every_s=3600", False, "3600 s, about 290 GB a day"),
+        ("spot=ec2 checkpoint.remote_every_s=10", False, "300 s, about 3.5 TB a day"),
+        ("spot=ec2 checkpoint.remote_every_steps=500", False, "1000 s, about 1 TB a day"),
+        ("spot=ec2 checkpoint.every_s=600", False, "600 s, about 1.7 TB a day"),
+        ("spot=off", True, "300 s, about 3.5 TB a day"),
+        ("spot=off", False, ""),
+    ],
+)
+def test_any_interval_is_told_with_the_bytes_of_a_day(tmp_path, settings, direct, line):
+    job = job_with_bucket(tmp_path, *settings.split(), direct=direct)
+    job.machine.member_reports.return_value = (replace(REPORT, step_s=2.0),)
+    upload(job, UploadRisk(job), 10, 10)
+    expected = [f"ftrain: uploading every {line}"] if line else []
+    assert [notice.text for notice in job.announced] == expected
 
 
 @pytest.mark.parametrize(
@@ -133,12 +187,62 @@ def test_an_upload_that_would_not_fit_into_the_notice_is_warned_of_once(
     tmp_path, cloud, direct, warning
 ):
     job = job_with_bucket(tmp_path, f"spot={cloud}", direct=direct)
-    measure(job, write_s=67, upload_s=67)
     risk = UploadRisk(job)
-    risk.look(1)
-    risk.look(1)
-    warnings = [call.args[0] for call in job.log.announce_warning.call_args_list]
-    assert [warning in text for text in warnings] == [True] * bool(warning)
+    for count in (0, bool(warning), bool(warning)):
+        upload(job, risk, 67)
+        assert [warning in text for text in warnings(job)] == [True] * count
+
+
+@pytest.mark.parametrize("direct", [True, False])
+@pytest.mark.parametrize("times_s", [(900, 2, 2), (2, 900, 2), (2, 900, 2, 900, 2)])
+def test_a_stalled_upload_is_not_taken_for_the_buckets_speed(tmp_path, times_s, direct):
+    job = job_with_bucket(tmp_path, "spot=google", direct=direct)
+    assert set(upload(job, UploadRisk(job), *times_s)) == {60}
+    assert warnings(job) == []
+    (notice,) = job.announced
+    assert notice.text.endswith(f"an upload takes {2 if direct else 4}.0 s")
+
+
+def test_a_new_coordinator_knows_that_the_newest_upload_was_an_exception(tmp_path):
+    job = job_with_bucket(tmp_path, "spot=google", "checkpoint.every_s=600", direct=True)
+    upload(job, UploadRisk(job), 2, 900)
+    UploadRisk(job).look(1)
+    assert warnings(job) == []
+
+
+def test_the_interval_and_the_warning_follow_a_bucket_that_is_slow_for_a_while(tmp_path):
+    job = job_with_bucket(tmp_path, "spot=google", direct=True)
+    risk = UploadRisk(job)
+    assert upload(job, risk, 2, 200, 200) == [60, 60, 250]
+    upload(job, risk, 22, 23, 23)  # just inside and outside the notice
+    assert len(warnings(job)) == 1
+    assert not [notice for notice in job.announced if "fits" in notice.text]
+    upload(job, risk, 2)
+    assert "now takes 2.0 s, which fits into the cloud's usual notice" in job.announced[-1].text
+    upload(job, risk, 200, 200)
+    assert len(warnings(job)) == 2
+
+
+def test_the_warning_does_not_wait_for_a_distant_second_upload(tmp_path):
+    job = job_with_bucket(tmp_path, "spot=google", "checkpoint.every_s=1800", direct=True)
+    risk = UploadRisk(job)
+    upload(job, risk, 40)
+    (warning,) = warnings(job)
+    assert warning.startswith("the first save to the bucket took 40 s, which does not fit")
+    assert "Unless an outage has stalled it" in warning
+    upload(job, risk, 2)
+    assert "now takes 2.0 s, which fits" in job.announced[0].text
+
+
+@pytest.mark.parametrize(("second_s", "every_s"), [(2, 300), (600, 2400)])
+def test_only_two_slow_direct_uploads_stretch_the_checkpoint_interval(tmp_path, second_s, every_s):
+    interval = job_with_bucket(tmp_path, direct=True).features[JobInterval]
+    interval.on_direct_uploads(mock.Mock())
+    report = replace(REPORT, state=NodeState.RUNNING, protection=ProtectionCost(snapshot_steps=9))
+    for step, (seconds, expected_s) in enumerate([(600, 300), (second_s, every_s)]):
+        interval.hear(WrittenData(0, version=VersionId(1, step), seconds=seconds))
+        interval.published(VersionId(1, step), [report])
+        assert interval.every_s == expected_s
 
 
 def decide(job, *, shared):

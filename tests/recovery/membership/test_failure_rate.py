@@ -111,6 +111,14 @@ def test_a_new_run_begins_as_without_a_published_rate_and_reaches_it_within_the_
     assert run.wait(DAY) == pytest.approx((max(published_mtbf_s(gpus), DAY),) * 2, rel=0.11)
 
 
+def test_preemptions_do_not_hurry_the_snapshots_of_a_single_node(tmp_path):
+    run = Run(tmp_path)
+    run.job, _ = running(spares=0, nodes=1)
+    run.new_coordinator()
+    assert run.wait(600) == (600, 600)
+    assert run.wait(2 * HOUR) == (published_mtbf_s(1),) * 2
+
+
 def assumed(history):
     mtbf = history.mtbf(1, published_s=published_mtbf_s(8))
     return mtbf.any_s, mtbf.node_s
