@@ -729,6 +729,7 @@ class Formation:
     superseded: bool = False  # without snapshots: a checkpoint is newer than `restore`
     request: StartRequest | None = None  # of an earlier start in this launch
     bucket: str | None = None  # with direct uploads: the job's token as the owner of the bucket
+    write_refusal: str = ""  # a host can't upload checkpoints, so a step raises this message
 
     @property
     def world_size(self) -> int:

@@ -32,6 +32,7 @@ What the features use:
 - ``store_requests.py``: asks an agent to open a generation's TCPStore.
 - ``checked_incidents.py``: holds an incident's record back until the restart check has a result.
 - ``last_line.py``: words how a launch has ended.
+- ``bucket_end.py``: makes that line and the exit code true of the bucket, with direct uploads.
 - ``remedies.py``: what that line advises after a lack of GPU memory, or a dataset's error.
 
 With ``store=etcd``:

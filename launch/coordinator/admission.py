@@ -17,6 +17,7 @@ from ftrain.launch.common.validation.joining import (
 )
 from ftrain.launch.coordinator.features.base import JobContext
 from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
+from ftrain.launch.coordinator.features.write_checks import WriteChecks
 from ftrain.launch.coordinator.host_registry import HostRegistry
 
 
@@ -53,6 +54,7 @@ class Admission:
             channel.post(Notice(COORDINATOR_HOST, name, {"node": own}))
         if remote := job.spec.config.checkpoint.remote:
             direct = job.features[DirectUploads].active
-            channel.post(JobBucket(place_name(remote), job.launch, direct))
+            has_trained = job.features[WriteChecks].has_trained
+            channel.post(JobBucket(place_name(remote), job.launch, direct, has_trained))
         known = [report.incarnation for report in job.machine.reports if report.node == node]
         return JoinAnswer("", self._mark, max(known, default=0))

@@ -42,6 +42,7 @@ Several hosts:
 - ``secret_file.py``: shares the job secret through the run directory.
 - ``first_download.py``: downloads the newest checkpoint, or chooses direct uploads.
 - ``remote_prefix.py``: owns ``checkpoint.remote`` during the download and the last upload.
+- ``host_bucket.py``: checks this host's key, and finds the step there without a coordinator.
 - ``remote_records.py``: downloads the run's records before the job, and uploads them after it.
 - ``transfer_help.py``: does this host's part of a download or upload that another host leads.
 - ``scheduler_job.py``: makes a host that starts after the run's end exit with the recorded code.

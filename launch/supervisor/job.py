@@ -48,7 +48,6 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.transport.channel import Channel, Identity
-from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
 from ftrain.launch.common.checkpoints.save_messages import SaveAnswer, SaveRequest
 from ftrain.launch.common.cluster.preemption import PREEMPTION_SIGNAL, Preemption
 from ftrain.launch.common.cluster.slurm import STOP_DEADLINE, requeue_note
@@ -58,6 +57,7 @@ from ftrain.launch.common.coordination.leader_address import (
     coordinator_address,
     coordinator_channel,
 )
+from ftrain.launch.common.object_store.write_check import DIRECT_UPLOADS, WriteCheck
 from ftrain.launch.common.output.console import Console
 from ftrain.launch.common.output.host_names import host_name, own_name
 from ftrain.launch.common.processes.exits import (
@@ -82,6 +82,7 @@ from ftrain.launch.common.validation.joining import (
 from ftrain.launch.reporting.hosts import exit_code_of_others, other_coordinator
 from ftrain.launch.reporting.trainers import read_step_numbers
 from ftrain.launch.supervisor.cloud_services import CloudNotice
+from ftrain.launch.supervisor.host_bucket import HostBucket
 from ftrain.launch.supervisor.host_status import HostStatus
 from ftrain.launch.supervisor.metrics import start_exporter
 from ftrain.launch.supervisor.notice_watch import NoticeWatch, notice_source, spot_notice
@@ -114,6 +115,8 @@ _END_NOTICE_S = 0.3
 _COORDINATOR_LEASES = 2
 _AGENT_LEASES = 12
 _RESIGN_S = 3.0
+# A host that joins a running job starts after this long, even if the bucket has not answered.
+_CHECK_S = 5.0
 _STATUS_POLL_S = 1.0
 _STATUS_READ_S = 30.0
 _RELAY_BYTES = 1 << 16
@@ -198,6 +201,9 @@ class JobSupervisor:
         self._incarnation = 0  # the newest number that an agent has got
         self._mark = ""  # identifies the launch that this host has joined
         self._shares_directory = True
+        self.bucket = HostBucket(job)
+        self._has_timed_out = False  # its stop has, so the job's later messages are not shown
+        self._is_late = False  # the job had trained before this host joined it
         self._draining = False
         self._notice: CloudNotice | None = None  # the first notice that this host has acted on
         self._grace_s = job.config.launch.stop_grace_s  # or the period of that notice
@@ -403,7 +409,11 @@ class JobSupervisor:
             code = child.popen.returncode
             if code >= 0:  # the coordinator's notice that the job is over may be on its way
                 await asyncio.sleep(_END_NOTICE_S)
+            if self.bucket.is_behind:  # the job is over, and only its coordinator knows how
+                return
             if code == USAGE and first:
+                if self.bucket.is_direct:  # the last line may be another host's refusal
+                    await wait_until(lambda: self._processes.finished, _GRACE_AFTER_END_S)
                 self._processes.finish(USAGE)  # it printed the error; a restart would repeat it
             if self._draining or (code == EXIT_SAVED and self._job.config.launch.drain):
                 await self._drained(node, incarnation)
@@ -420,7 +430,8 @@ class JobSupervisor:
         self._agent_codes.append(code)
         if len(self._agent_codes) == len(self._agents):
             await asyncio.sleep(_GRACE_AFTER_END_S)  # the coordinator may be restarting
-            self._processes.finish(max(self._agent_codes))
+            if not self.bucket.is_behind:
+                self._processes.finish(max(self._agent_codes))
 
     async def _run_injector(self) -> None:
         self._injector = Service(self._processes, "fault injector", "ftrain.recovery.injection")
@@ -540,7 +551,7 @@ class JobSupervisor:
         if self._notice is not None:
             advice = f"the deadline of {self._notice.cause} has passed"
         config = self._job.config.checkpoint
-        if config.remote and briefly(partial(read_in_bucket, Path(config.dir)), None):
+        if self.bucket.is_direct:
             # The save is the last upload too, and nothing else of it would be left.
             limit = f"up to {config.remote_end_s:g} s more (checkpoint.remote_end_s)"
             self._console.line(f"ftrain: the last upload has outlasted {grace_s:g} s: {limit}")
@@ -549,7 +560,16 @@ class JobSupervisor:
             advice = "check the bucket, or give it longer with checkpoint.remote_end_s"
         progress = self._waits.save_progress()
         progress = progress and f" ({progress})"
-        self._processes.fail(f"{what} within {grace_s:g} s of the stop request{progress}: {advice}")
+        text = f"{what} within {grace_s:g} s of the stop request{progress}: {advice}"
+        resume = not self._draining and self.bucket.known_resume()
+        if self.bucket.is_direct and not self._processes.finished:
+            self.bucket.is_behind = True
+            self._has_timed_out = True
+        if resume and not self._processes.finished:
+            self._console.line(f"ftrain: {text}; {resume}")
+            self.commands.has_lost_steps = True
+            self._processes.finish(EXIT_SAVED)
+        self._processes.fail(text)
 
     # ------------------------------------------------------------------ the cloud's notices
 
@@ -745,6 +765,7 @@ class JobSupervisor:
         If snapshots and checkpoints are enabled, the agent first writes the newest snapshot as a
         checkpoint, together with the other surviving nodes. The exit code is ``EXIT_SAVED`` if that
         succeeds, and ``EXIT_FAILED`` otherwise. A spare takes its exit code from the other hosts.
+        With direct uploads, any checkpoint in the bucket is enough for ``EXIT_SAVED``.
         """
         self._giving_up, config, code = True, self._job.config, EXIT_FAILED
         was_spare = False
@@ -771,6 +792,11 @@ class JobSupervisor:
             self._host_only = True
             self._rescue_text = f"{why_host_only}: the other hosts report how the job ends"
             self._console.line(f"ftrain: {self._rescue_text}")
+        elif code == EXIT_FAILED and (resume := await self.bucket.leave(self._epoch)):
+            code = EXIT_SAVED
+            self.commands.has_lost_steps = True
+            self._rescue_text = "; ".join(filter(None, (self._rescue_text, resume)))
+            self._console.line(f"ftrain: {resume}")
         self._processes.finish(code)
 
     def _surviving_coordinator(self, outage: Outage) -> str:
@@ -835,14 +861,34 @@ class JobSupervisor:
         if why:
             self._processes.fail(why, USAGE)
             return
+        if bucket is not None and bucket.has_trained and not self._agents:
+            self._is_late = True
+            if not self._shares_directory:
+                await asyncio.wait([self._processes.spawn(self._check_writes())], timeout=_CHECK_S)
+            if self._processes.finished:
+                return
         self._mark, self._admitted = answer.mark, True
         if bucket is not None:
+            self.bucket.launch = bucket.launch
             channel.post(DirectoryCheck(self._shares_directory))
+        if self.bucket.is_direct:
+            self._processes.spawn(self._check_writes())
         if not self._agents:
             # New numbers continue from the coordinator's, even if this host's clock was set back.
             self._incarnation = answer.incarnation
             self._start_nodes()
             self._send_unsent()
+
+    async def _check_writes(self) -> None:
+        """Tells the coordinator whether the store takes this host's writes.
+
+        If it does not, a host that has joined a running job leaves, so that the job can go on.
+        """
+        refusal = await self.bucket.check(self._processes.spawn)
+        if refusal and self._is_late:
+            self._processes.fail(f"this host can't upload checkpoints: {refusal}", USAGE)
+        else:
+            self._post(WriteCheck(refusal))
 
     async def _listen(self, channel: Channel) -> None:
         bucket = None
@@ -854,7 +900,7 @@ class JobSupervisor:
                 await self._join(message, bucket, channel)
             if isinstance(message, SaveAnswer):
                 self.commands.hear(message)
-            if not isinstance(message, Notice):
+            if not isinstance(message, Notice) or (self._has_timed_out and message.kind != "end"):
                 continue
             if message.kind == "wait":
                 self._waits.hear(message)
@@ -863,6 +909,10 @@ class JobSupervisor:
             elif message.kind == COORDINATOR_HOST:
                 leader = {cast("int", message.data["node"]): message.text}
                 self._console.hosts = leader | own_name(self._job)
+            elif message.kind == DIRECT_UPLOADS:
+                self.bucket.hear(message)
+                if self._admitted or not self._joins:
+                    self._processes.spawn(self._check_writes())
             elif message.kind == STOP_DEADLINE:
                 self._stop_deadline_s = time.monotonic() + cast("float", message.data["left_s"])
             elif message.kind == "end":
@@ -873,6 +923,7 @@ class JobSupervisor:
                 self.repeats = bool(message.data.get("repeats"))
                 self._processes.finish(code if isinstance(code, int) else EXIT_FAILED)
                 self.commands.saved_step = cast("int | None", message.data.get("saved_step"))
+                self.commands.has_lost_steps = self.bucket.is_direct and bool(self._console.unsaved)
                 if message.data.get("by_user"):
                     self._stop_by_user()
             else:

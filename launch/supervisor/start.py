@@ -88,6 +88,7 @@ from ftrain.launch.supervisor.found_job import (
     misplaced_options,
     with_job_note,
 )
+from ftrain.launch.supervisor.host_bucket import HostBucket
 from ftrain.launch.supervisor.metrics import metrics_listener
 from ftrain.launch.supervisor.notifying import configured_receivers, notifications, report_nothing
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
@@ -519,7 +520,8 @@ async def _run(
             await asyncio.wait_for(off_loop(record), _BY_HAND_S)
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
     if durable.remote and ended and code != EXIT_FORCED:
-        code = await _end_uploads(job, supervisor.launch, code, leads=supervisor.led_last)
+        leads = supervisor.led_last
+        code = await _end_uploads(job, supervisor.launch, code, supervisor.bucket, leads=leads)
     if (
         code == 0 and supervisor.led_last and not job.config.launch.watch
     ):  # no rank will start again
@@ -532,13 +534,18 @@ async def _run(
     return scheduled.exit_code(code, repeats=supervisor.repeats)
 
 
-async def _end_uploads(job: JobSpec, launch: str, code: int, *, leads: bool) -> int:
+async def _end_uploads(
+    job: JobSpec, launch: str, code: int, bucket: HostBucket, *, leads: bool
+) -> int:
     """Upload the last checkpoint and release the prefix; returns the exit code."""
 
     async def upload() -> None:
-        if leads:
+        if leads and not bucket.is_refused:
             with _printer(job.config.events) as say:
-                await upload_last_records(job, launch, say)
+                is_told = code != 0 and bucket.is_behind  # the last line has told of the store
+                await upload_last_records(job, launch, (lambda text: None) if is_told else say)
+        if bucket.is_direct:  # the coordinator has uploaded what could be uploaded
+            return
         if job.config.checkpoint.remote_end_s > 0 and code != UsageError.exit_code:
             await _upload_last(job, launch, leads=leads)
 
@@ -594,7 +601,7 @@ def _hosts(settings: LaunchConfig) -> int:
 async def _fetch(config: FtrainConfig, directory: RunDirectory, secret: str) -> str:
     """Take ``checkpoint.remote`` and download any newer checkpoint; returns the job's token."""
     folder = _checkpoint_dir(config, directory)
-    what = f"{place_name(config.checkpoint.remote)} to be free, and any newer checkpoint from it"
+    what = f"access to {place_name(config.checkpoint.remote)}, and any newer checkpoint from it"
     wait = Wait("download", what, limit=stall_limit(STALL_S))
     holder = new_holder(config, directory.path, secret, new_token())
     local = DurableStore(folder)

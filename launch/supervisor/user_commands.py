@@ -92,6 +92,7 @@ class UserCommands:
     Attributes:
         end_text: how the job has ended, as this host has told its user.
         saved_step: the stored step of the job's last checkpoint, if its coordinator has named one.
+        has_lost_steps: the job has direct uploads, and can only resume from an older checkpoint.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class UserCommands:
     ) -> None:
         self.end_text = ""
         self.saved_step: int | None = None
+        self.has_lost_steps = False
         self._job = job
         self._job_path = job_path
         self._scheduled = scheduled
@@ -146,7 +148,7 @@ class UserCommands:
         parts = [self.end_text.removeprefix("ftrain: ") or f"the job has ended with code {code}"]
         # A watched job exits with 1 after a signal, as torchrun does.
         is_stopped = self._job.config.launch.watch or code in (0, EXIT_SAVED, EXIT_STOPPED)
-        succeeded = is_stopped and not problems
+        succeeded = is_stopped and not (problems or self.has_lost_steps)
         if succeeded and self._job.config.checkpoint.remote:
             upload, succeeded = await self._last_upload(wait=uploads_elsewhere)
             parts.append(upload)

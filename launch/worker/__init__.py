@@ -28,6 +28,7 @@ In a rank:
 - ``agent_link.py``: the connection through which a rank parks and gets its next generation.
 - ``warm_up.py``: drives a warm spare's runs (``runtime/extensions/fast_restart/warm_up/``).
 - ``launcher_guard.py``: refuses other launchers under ``--attach``, until a trainer is attached.
+- ``refused_steps.py``: ends a rank before its first step if a host can't upload checkpoints.
 - ``start_errors.py``: recognizes errors in arguments and imports, which restarts rarely fix.
 - ``debugger.py``: gives pdb the launch's terminal.
 - ``update_probe.py``: a rank's part of the conformance test for adapters.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
+import importlib
 import json
 import os
 import sys
@@ -92,6 +93,8 @@ def run(program: Program, error_file: str) -> NoReturn:
         obey_disk_faults(Path(context.run_dir, "state"))
         follow_trackers(context)
         show_python_warnings_once()
+        if context.formation.write_refusal:
+            importlib.import_module("ftrain.launch.worker.refused_steps")  # imports torch
     entry.before_script(context, link if context and context.agent_socket else None, rerun)
     if context is not None:
         program = replace(program, argv=(*program.argv, *_resume_arguments(context, link)))

@@ -66,6 +66,8 @@ class TierWatch:
 
     Time counts only when an update has been completed, and each pause only up to a limit.  So an
     evaluation, a restart or a hang is no lapse, however long it takes.
+
+    A lapse ends with a recent copy.  One that was held up by the lapse's cause only shortens it.
     """
 
     def __init__(self, tier: Tier, lapse: Lapse | None = None) -> None:
@@ -77,6 +79,7 @@ class TierWatch:
         self._trained_s = self._unpromised_s = 0.0
         self._remind_steps = 4 * lapse.at_risk_steps if lapse else 0
         self._repair_in_s, self._repair_in_steps = 0.0, 0
+        self._late_at: int | None = None  # the step at which this lapse got such a late copy
 
     def begin(self, step: int, now_s: float) -> None:
         """Before the first :meth:`look` at a generation: its start-up was no training."""
@@ -84,7 +87,7 @@ class TierWatch:
 
     def look(self, step: int, step_s: float, copies: Copies, now_s: float) -> Lapse | None:
         """All ranks have completed the update of ``step``.  Returns a lapse that has just begun,
-        ended, or grown to four times the size that was last reported."""
+        ended, been shortened, or grown to four times the size that was last reported."""
         grace_s = GRACE_S[self.tier]
         self._every_s = max(self._every_s, copies.every_s)
         limit_s = max(grace_s, INTERVALS * max(self._every_s, copies.takes_s))
@@ -104,6 +107,8 @@ class TierWatch:
             before_s = min((step - newest) * step_s, limit_s - self._repair_timeout_s(copies))
             self._trained_s = max(0.0, before_s)
         elif copies.newest is not None and newest > self._saved:
+            if self.lapsed and not self._is_recent(newest):
+                return self._shorten(newest, copies)
             return self._restart_count(newest)
         elif not copies.every_steps and (not self.lapsed or self._unpromised_s > grace_s):
             return self._restart_count(step)
@@ -123,6 +128,11 @@ class TierWatch:
         return replace(lapse, repair=repair, ended=ended)
 
     @property
+    def is_catching_up(self) -> bool:
+        """Whether copies arrive again, but the lapse lasts because none of them was recent."""
+        return self._late_at is not None
+
+    @property
     def needs_repair(self) -> bool:
         """Whether the lapse has outlasted the previous repair, if there was one."""
         return self.lapsed and self._repair_in_s <= 0 and self._repair_in_steps <= 0
@@ -137,7 +147,25 @@ class TierWatch:
     def _repair_timeout_s(self, copies: Copies) -> float:
         return max(GRACE_S[self.tier], INTERVALS * copies.takes_s)
 
+    def _is_recent(self, saved: int) -> bool:
+        """A copy that was begun after a late one had arrived is as recent as the tier can be."""
+        if self._late_at is not None and saved >= self._late_at:
+            return True
+        behind = self._step - saved
+        recent_s = max(GRACE_S[self.tier], self._every_s)
+        return behind <= INTERVALS * self._every_steps or behind * self._step_s <= recent_s
+
+    def _shorten(self, saved: int, copies: Copies) -> Lapse:
+        if self._late_at is None:
+            self._late_at = self._step
+        self._saved = saved
+        self.cause = ""
+        self._remind_steps = 4 * (self._step - saved)
+        self.await_copy(copies)
+        return self.state()
+
     def _restart_count(self, saved: int) -> Lapse | None:
+        self._late_at = None
         ended, self.lapsed, self._saved, self.cause = self.lapsed, False, saved, ""
         self._trained_s = self._repair_in_s = self._every_s = 0.0
         self._every_steps = self._remind_steps = self._repair_in_steps = 0

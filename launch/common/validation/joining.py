@@ -81,6 +81,7 @@ class JobBucket:
     place: str  # without secrets
     launch: str
     direct: bool  # the job uploads directly already
+    has_trained: bool = False  # so a host that can't upload leaves, and the job goes on
 
 
 @dataclass(frozen=True, slots=True)

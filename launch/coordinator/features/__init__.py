@@ -19,7 +19,8 @@ Starting and saving:
 - ``save_requests.py``: asks for the script's checkpoints.
 - ``uploads.py``: copies checkpoints to the object store.
 - ``direct_uploads.py``: sends checkpoints from memory straight to the object store instead.
-- ``bucket_outage.py``: keeps the last checkpoint when its direct upload fails.
+- ``write_checks.py``: keeps such a job from training if the store denies a host's writes.
+- ``bucket_outage.py``: keeps the last checkpoint when its direct upload fails, and says where.
 - ``records.py``: keeps the run's records in the object store and on all hosts.
 - ``upload_risk.py``: uploads early and often if the machines may vanish.
 - ``lost_directories.py``: stops a job whose directory is gone.

@@ -213,6 +213,10 @@ class JobFeature:
     def before_end(self) -> None:
         """The job has ended, and the last work on its checkpoints follows."""
 
+    async def amend_end(self, end: EndJob) -> EndJob:
+        """The exit code and the reason as the hosts are to get them.  No checkpoint follows."""
+        return end
+
     def on_end(self, end: EndJob) -> None:
         """The work on the checkpoints is done, and only the last line and the summary follow."""
 

@@ -36,6 +36,8 @@ class DirectUploads(JobFeature):
 
     Attributes:
         store: the bucket as a checkpoint store; None while checkpoints are written to disk.
+        uploaded_step: that of the newest checkpoint known to be in the bucket, or -1.
+        own_refusal: why the store denies this host's writes, or "".
     """
 
     def __init__(self, job: JobContext) -> None:
@@ -43,7 +45,10 @@ class DirectUploads(JobFeature):
         self._loop = asyncio.get_running_loop()
         self._directory = job.directories.checkpoint_dir
         self._has_bucket = bool(job.spec.config.checkpoint.remote)
-        self._chosen = self._has_bucket and read_in_bucket(self._directory) is not None
+        known = read_in_bucket(self._directory) if self._has_bucket else None
+        self._chosen = known is not None
+        self.uploaded_step = known.step if known else -1
+        self.own_refusal = ""
         # Whether each node sees this coordinator's checkpoint directory.
         self._shares = {job.spec.config.launch.node_rank: True}
         self._written: dict[int, WrittenData] = {}
@@ -54,7 +59,22 @@ class DirectUploads(JobFeature):
     @property
     def active(self) -> bool:
         """Whether the job uploads directly, or will from its next generation on."""
-        return self.store is not None or self._chosen or not all(self._shares.values())
+        return self.store is not None or self._chosen or not self.is_shared
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether all hosts that have looked see the checkpoint directory."""
+        return all(self._shares.values())
+
+    @property
+    def is_promised(self) -> bool:
+        """Whether only the bucket counts.  One preemptible host may be using its disk meanwhile."""
+        config = self._job.spec.config
+        if not (self._has_bucket and config.checkpoint.enabled):
+            return False
+        launch = config.launch
+        is_alone = bool(launch.local_nodes) or launch.nnodes + launch.spares == 1
+        return self.active or (is_alone and config.spot.preemptible)
 
     def messages(self) -> MessageHandlers:
         """A supervisor has looked for the checkpoint directory."""
@@ -71,13 +91,14 @@ class DirectUploads(JobFeature):
     async def decide(self) -> None:
         """Change over if that is due, while no rank runs; raises ``FtrainError``."""
         job = self._job
-        await self._await_checks()
+        await self.await_checks()
         async with self._changing:
             if self.store is not None or not self.active:
                 return
             owner = job.features[Uploads].owner
             store = self._open(owner)
-            step = await self._upload_local_checkpoint(store)
+            if (step := await self._upload_local_checkpoint(store)) is None:
+                return
             await off_loop(self._record, store, step)
             self.store = store
             self._use(store)
@@ -94,7 +115,7 @@ class DirectUploads(JobFeature):
         self._chosen = False
         self._job.input(self._job.machine.upload_directly, None)
 
-    async def _await_checks(self) -> None:
+    async def await_checks(self) -> None:
         """The agents of an earlier coordinator report before their supervisors have looked."""
         if not (self._has_bucket and is_spread(self._job.spec)):
             return
@@ -104,10 +125,18 @@ class DirectUploads(JobFeature):
                 self._shares |= dict.fromkeys(unknown, True)
             await asyncio.sleep(_POLL_S)
 
-    async def _upload_local_checkpoint(self, store: DurableStore) -> int:
-        """Make sure that the bucket has the run's newest checkpoint; returns its step, or -1."""
+    async def _upload_local_checkpoint(self, store: DurableStore) -> int | None:
+        """Make sure that the bucket has the run's newest checkpoint; returns its step, or -1.
+
+        None: the store denies that, or would deny the next save, so the job keeps to its disk.
+        """
         local = await off_loop(self._job.directories.store.versions)
         uploaded = await off_loop(store.versions)
+        if self.own_refusal:
+            is_behind = local and not (uploaded and uploaded[0].key >= local[0].key)
+            if is_behind or self._job.machine.hard.formations:
+                return None
+            local = ()
         if not local or (uploaded and uploaded[0].key > local[0].key):
             return uploaded[0].step if uploaded else -1
         # This skips what is there already, and adds the pinned checkpoints of earlier runs.
@@ -142,6 +171,7 @@ class DirectUploads(JobFeature):
             self._loop.call_soon_threadsafe(partial(self._log_upload, self.store.name, *key))
 
     def _record(self, store: DurableStore, step: int) -> None:
+        self.uploaded_step = step
         # A full disk must not fail a checkpoint that does not need it.
         with suppress(RunDirectoryError):
             folder = self._job.directories.store.follow_claim()

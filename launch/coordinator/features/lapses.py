@@ -115,6 +115,11 @@ class JobLapses(JobFeature):
         """The tiers that lag behind training now."""
         return [tier for tier, watch in self._watches.items() if watch.lapsed]
 
+    @property
+    def trained_step(self) -> int:
+        """The step of the newest update of any rank in this launch; 0 if there is none."""
+        return self._updated.step
+
     async def run(self) -> None:
         """Check the tiers periodically, until cancelled."""
         while True:
@@ -144,14 +149,24 @@ class JobLapses(JobFeature):
         for tier, watch in self._watches.items():
             if before != self._generation:
                 watch.begin(step, now_s)
+            was_catching_up = watch.is_catching_up
             if lapse := watch.look(step, step_s, copies[tier], now_s):
                 self._report(lapse)
+            if watch.is_catching_up and not was_catching_up:
+                self._copy_now(tier)
         upload = self._watches[Tier.UPLOAD]
         if upload.needs_repair and self._uploads is not None:
             upload.await_copy(copies[Tier.UPLOAD])
             self._uploads.retry()
         if self._config.snapshot.enabled and self._machine.hard.snapshots:
             self._repair(reports, copies)
+
+    def _copy_now(self, tier: Tier) -> None:
+        """The tier works again, so its next copy need not wait for the interval."""
+        if tier is Tier.CHECKPOINT:
+            self._save()
+        elif tier is Tier.UPLOAD and self._uploads is not None:
+            self._uploads.retry()
 
     def on_end(self, end: EndJob) -> None:
         """Close the lapses, or report the last one."""

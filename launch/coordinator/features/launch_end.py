@@ -55,16 +55,20 @@ class LaunchEnd(JobFeature):
             await publishing.discover_last()
             await job.features[ReplicaRepair].stored()
             await job.features[RunRecords].collect()
-        if end.exit_code in (0, EXIT_SAVED):
+        decided = end
+        for feature in job.features:
+            end = await feature.amend_end(end)
+        # An amended end means that the store fails.
+        if end == decided and end.exit_code in (0, EXIT_SAVED):
             await publishing.last_sweep()
         account = job.log.summary.account
         for report in job.machine.reports:
             account.step = max(account.step, report.step_max)
         for feature in job.features:
             feature.on_end(end)
-        await self._announce(end)
+        await self._announce(end, is_amended=end != decided)
 
-    async def _announce(self, end: EndJob) -> None:
+    async def _announce(self, end: EndJob, *, is_amended: bool) -> None:
         job = self._job
         hard = job.machine.hard
         account = job.log.summary.account
@@ -82,7 +86,7 @@ class LaunchEnd(JobFeature):
             job.log.steps.keep(text)
         failures = job.features[FirstCause].newest_failures
         text += remedy_note(job.spec.config, end, failures)
-        if code and hard.durable is None:
+        if code and hard.durable is None and not is_amended:
             text += refusal_note(job.spec.command.without_attach, failures)
         text += log_note(job.spec, end, failures)
         text += left_behind_note(job.log.summary)

@@ -47,6 +47,7 @@ from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.features.waits import JobWaits
 from ftrain.launch.coordinator.features.watching import Watching
 from ftrain.launch.coordinator.features.withdrawals import Withdrawals
+from ftrain.launch.coordinator.features.write_checks import WriteChecks
 
 # Each hook is called in this order, so it is also the order of the features' events.
 FEATURES: tuple[type[JobFeature], ...] = (
@@ -59,6 +60,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     RewindCheckpoints,
     Uploads,
     DirectUploads,
+    WriteChecks,
     BucketOutage,
     UploadRisk,
     CheckpointTimer,

@@ -17,6 +17,7 @@ from ftrain.launch.common.object_store.prefix_lease import PrefixLease, job_hold
 from ftrain.launch.common.object_store.remote_copies import RemoteCopies
 from ftrain.launch.common.object_store.upload_orders import UploadHeartbeat, UploadResult
 from ftrain.launch.common.run_files.events import CopiedEvent, CopyFailedEvent, WarningEvent
+from ftrain.launch.coordinator.bucket_end import PREFIX_LOST
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature, MessageHandlers
 from ftrain.launch.coordinator.features.checkpoint_interval import elapsed_s
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
@@ -69,7 +70,7 @@ class Uploads(JobFeature):
         self.stop()
         job.log.write(CopyFailedEvent(text=str(error), reason=type(error).__name__))
         job.log.announce_warning(f"stopping: {error}")
-        job.input(job.machine.receive, StopRequest("another job has its checkpoint.remote"))
+        job.input(job.machine.receive, StopRequest(PREFIX_LOST))
 
     def _owner_state(self) -> OwnerState:
         machine = self._job.machine

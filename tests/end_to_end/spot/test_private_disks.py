@@ -238,7 +238,9 @@ def test_one_host_saves_to_its_disk_if_the_bucket_fails_at_the_end(spot, stopped
     reached = spot.train(host)
     if stopped:
         host.popen.terminate()
-    assert host.wait(400) == (75 if stopped else 0)
+    assert host.wait(400) == (75 if stopped else 1)
+    assert f"uses the checkpoint of step {earlier} in s3://bucket/run" in host.shown
+    assert "resumes from there" not in host.shown
     assert "first, because an upload has failed" in host.shown
     saved = DurableStore(host.run_dir / "checkpoints").find().step
     assert saved > reached

@@ -48,6 +48,7 @@ class Job:
         self.due, self.broken, self.told = {}, set(), []
         self.repair, self.disk, self.writing = Repair.NONE, "", False
         self.summary, self.uploads, self.save = RunSummary(), mock.Mock(), mock.Mock()
+        self.uploads.retry.side_effect = lambda: self.copied_s.update(upload=-90)
         self.summary.enter_launch("a", 0).memory[0] = MemoryData(0, 3 << 20, 3, 1)
         self.phase = Phase.RUNNING
         self.hard = SimpleNamespace(epoch=1, snapshots=True, formation=None, memory=FULL)
@@ -246,3 +247,33 @@ def test_each_tier_lapses_after_three_of_its_own_intervals(tier, steps):
     assert job.told == []
     job.train(10)
     assert job.told[0]["tier"] == tier
+
+
+@pytest.mark.parametrize("tier", ["checkpoint", "upload"])
+def test_a_copy_that_an_outage_has_held_up_does_not_end_the_lapse(tier):
+    job = long_intervals()
+    job.broken, job.disk = {tier}, "it does not answer"
+    job.train(600)
+    job.uploads.reset_mock()
+    job.copies[tier], job.disk = 60, ""
+    job.train(10)
+    assert (job.told[-1]["saved_step"], job.told[-1]["ended"]) == (60, False)
+    assert job.rule.tiers == [tier]
+    assert (job.save.call_count, job.uploads.retry.call_count) == (
+        tier != "upload",
+        tier == "upload",
+    )
+    assert not job.repairs
+    job.copies[tier] = job.step - 2
+    job.train(1)
+    assert job.told[-1]["ended"]
+
+
+def test_a_tier_whose_copies_are_always_slow_ends_its_lapse_with_the_second():
+    job = long_intervals()
+    job.broken, job.writing = {"checkpoint"}, True
+    for saved, lapsed in ((0, True), (1, True), (602, False)):
+        job.train(300)
+        job.copies["checkpoint"] = saved
+        job.train(1)
+        assert bool(job.rule.tiers) == lapsed

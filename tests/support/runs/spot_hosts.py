@@ -20,13 +20,17 @@ SECRET = {"FTRAIN_SECRET": "correct horse battery staple, and more"}
 
 
 class SpotHosts(ExitStack):
-    """Launches ``spot_job.py``. Each host has a folder and a host name of its own."""
+    """Launches ``spot_job.py``. Each host has a folder and a host name of its own.
+
+    The bucket denies the writes of the access keys in ``read_only``.
+    """
 
     def __init__(self, folder, server):
         super().__init__()
         self.folder = folder
         self.env = dict(SECRET)
         self.is_down = False
+        self.read_only = set()
         self.held = []
         self._holds = ()
         self._released = threading.Event()
@@ -41,6 +45,9 @@ class SpotHosts(ExitStack):
             self.held.append(path)
             self._released.wait()
             return 503, {}
+        key = headers.get("Authorization", "").partition("Credential=")[2].partition("/")[0]
+        if key in self.read_only and method not in ("GET", "HEAD"):
+            return 403, {}, "AccessDenied"
         return (503, {}) if self.is_down else None
 
     @contextmanager
@@ -76,6 +83,9 @@ class SpotHosts(ExitStack):
         tokens = [*self._options, f"--node-rank={node}", *options]
         harness = {"prefix": on_host(name), "env": self.env} | harness
         return self.enter_context(Launch(folder, *tokens, **harness))
+
+    def host_with_key(self, key, node, *options, **harness):
+        return self.host(node, *options, env=self.env | {"AWS_ACCESS_KEY_ID": key}, **harness)
 
     def lose(self, *hosts):
         for host in hosts:
