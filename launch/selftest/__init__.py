@@ -10,6 +10,7 @@ The test:
 - ``job.py``: the training script, a small FSDP2 model.
 - ``checks.py``: decides from the logs whether each scenario passed.
 - ``results.py``: what the processes record, and the report that ``--json`` prints.
+- ``bucket.py``: writes, reads and deletes an object in ``checkpoint.remote``.
 - ``hosts.py``: connects the hosts' commands, and keeps them in step.
 - ``phases.py``: runs one command on every host.
 - ``directories.py``: the self-test's own run and checkpoint directories.

@@ -32,6 +32,7 @@ from ftrain.comms.host.process import python_command
 from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.selftest import checks
+from ftrain.launch.selftest.bucket import check_bucket, combine_checks
 from ftrain.launch.selftest.directories import Directories
 from ftrain.launch.selftest.hosts import Hosts
 from ftrain.launch.selftest.network import measure_network, slow_network_warnings
@@ -125,6 +126,10 @@ class Selftest:
             self._meet()
         self._update(hosts=(_this_host(self._hosts.node),))
         self._directories.create(f"selftest-{self._hosts.token}", self._hosts.node)
+        own = check_bucket(self._config.checkpoint.remote, self._say)
+        self._update(checks=self._hosts.combine(own, combine_checks, tuple[Check, ...]))
+        if any(check.state == "failed" for check in self._report.checks):
+            return
         self._probe()
         found = self._report.hosts
         if self._report.errors:
@@ -197,6 +202,7 @@ class Selftest:
 
         own = checks.read_evidence(self._directories.run)
         found, warnings, all_reduce = self._hosts.combine(own, judge, _Verdict)
+        found = (*self._report.checks, *found)
         warnings = (*self._report.warnings, *warnings)
         passed = not errors and all(check.state != "failed" for check in found)
         self._update(passed=passed, checks=found, warnings=warnings, all_reduce=all_reduce)
