@@ -51,12 +51,21 @@ _HTTP_STATUS = re.compile(
     r"|\b(\d{3}), message=.*, url="  # aiohttp
     r"|too many (\d{3}) error responses"  # urllib3
     r"|An error occurred \((\d{3})\) when calling"  # botocore
+    r"|AWS Error \w+ \(HTTP status (\d{3})\)"  # Arrow
+    r"|Server returned non-2xx status code: (\d{3})\b"  # obstore
 )
 _TRANSIENT_MESSAGE = re.compile(
     r"DataLoader timed out after"
     # S3's names for those statuses, from botocore and from Arrow
-    r"|An error occurred \((?:SlowDown|ServiceUnavailable|InternalError|RequestTimeout)\)"
-    r"|AWS Error (?:NETWORK_CONNECTION|SLOW_DOWN|SERVICE_UNAVAILABLE|INTERNAL_FAILURE)"
+    r"|An error occurred \((?:SlowDown|ServiceUnavailable|InternalError|RequestTimeout"
+    r"|TooManyRequests(?:Exception)?|Throttling(?:Exception)?|RequestLimitExceeded)\)"
+    r"|AWS Error (?:NETWORK_CONNECTION|SLOW_DOWN|SERVICE_UNAVAILABLE|INTERNAL_FAILURE"
+    r"|THROTTLING|REQUEST_TIMEOUT)"
+    # obstore, unless the cause is in the settings for TLS
+    r"|(?s:\A(?!.*Invalid(?:Certificate|ContentType)).*"
+    r"HTTP error: (?:error sending request|request or response body error|error decoding response))"
+    # WebDataset's pipe from curl.  Its exit code 22 is the same for 404 and 503.
+    r"|\A\(\(\[?['\"]curl\b[^|]*: exit (?:6|7|18|28|52|55|56) \(read\)"
 )
 _DEAD_WORKER = "DataLoader worker (pid"  # its connection to the rank breaks too
 _TRACEBACK = "Traceback (most recent call last):\n"

@@ -13,6 +13,7 @@ import threading
 import urllib.error
 import urllib.request
 from contextlib import suppress
+from datetime import timedelta
 from functools import cache, partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
@@ -160,6 +161,44 @@ def with_botocore(url):
         client.close()
 
 
+def with_pyarrow(url):
+    from pyarrow import fs
+
+    server, _, answer = url.rpartition("/")
+    files = fs.S3FileSystem(
+        anonymous=True,
+        region="us-east-1",
+        endpoint_override=server,
+        request_timeout=max(1, timeout_s(url)),
+        retry_strategy=fs.AwsStandardS3RetryStrategy(1),
+    )
+    files.open_input_stream(f"{answer}/key").read()
+
+
+def with_obstore(url):
+    """Through ftrain's copy, which works in a forked worker."""
+    from ftrain.checkpoint.remote.backends.library import obstore
+
+    store = obstore()._store.S3Store(
+        config={"bucket": "bucket", "endpoint": url, "skip_signature": True},
+        client_options={"allow_http": True, "timeout": timedelta(seconds=timeout_s(url))},
+        retry_config={"max_retries": 0},
+    )
+    try:
+        obstore().get(store, "key").bytes()
+    except obstore().exceptions.BaseError as error:  # the copy's classes can't be pickled
+        raise Exception(str(error)) from None
+
+
+def with_webdataset(url):
+    import webdataset
+
+    stream = webdataset.gopen(f"pipe:curl -s -f -m {timeout_s(url)} {url}")
+    with stream.stream:
+        stream.read()
+        stream.wait_for_child()
+
+
 CLIENTS = {
     "urllib": with_urllib,
     "requests": with_requests,
@@ -168,6 +207,9 @@ CLIENTS = {
     "fsspec": with_fsspec,
     "huggingface_hub": with_hub,
     "botocore": with_botocore,
+    "pyarrow": with_pyarrow,
+    "obstore": with_obstore,
+    "webdataset": with_webdataset,
 }
 
 
@@ -208,6 +250,8 @@ def test_a_clients_error_can_pass_if_the_servers_answer_can(library, url_of, mon
         monkeypatch.setattr("huggingface_hub.utils._http.time", no_delays)
     # Those two ask only for the size here.
     answers = ANSWERS | ({} if library in ("fsspec", "huggingface_hub") else {"cut": True})
+    if library == "webdataset":  # curl's exit code is the same for each status
+        answers = {answer: passes and not answer.isdigit() for answer, passes in answers.items()}
     calls = [partial(CLIENTS[library], url_of(answer)) for answer in answers]
     for errors in (list(map(raised, calls)), raised_in_worker(calls)):
         assert dict(zip(answers, map(can_pass, errors), strict=True)) == answers
@@ -235,6 +279,10 @@ PLAIN = [
     (partial(throw, ValueError("no shard"), cause=REFUSED), True),
     (partial(throw, RuntimeError("no shard"), during=REFUSED), True),
     (partial(throw, RuntimeError(f"no shard: {REFUSED}"), during=REFUSED), True),
+    (partial(throw, Exception("An error occurred (TooManyRequests) when calling the")), True),
+    (partial(throw, OSError("((['curl', '-f', 'a'],), {}): exit 18 (read) {}")), True),
+    (partial(throw, OSError("(('curl a | decode',), {}): exit 7 (read) {}")), False),
+    (partial(throw, Exception("HTTP error: error sending request\nInvalidCertificate(")), False),
     (partial(throw, os_error(errno.ENOENT)), False),
     (partial(throw, os_error(errno.ENOSPC)), False),
     (partial(throw, os_error(errno.EPIPE)), False),
