@@ -20,6 +20,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StorePublish,
     StoreSetup,
     StoreTold,
+    StoreUpload,
 )
 from ftrain.comms import errors
 from ftrain.comms.environment import inherited_environment
@@ -32,6 +33,7 @@ from ftrain.comms.transport.links import LocalLink
 Watch = Callable[[int, Callable[[int], None]], None]
 
 _CLOSE_S_MAX = 5.0
+_ABORT_S_MAX = 2.0  # for the worker of a cancelled upload, to have the store delete its parts
 _STARVED_RATIO = 10  # of time waiting for a CPU to time running
 _KINDS = {
     name: kind
@@ -125,8 +127,9 @@ class StoreClient:
                 watching.cancel()
                 if self._stalled is not None:
                     self._stalled.cancel()
-                if not answer.done() or answer.cancelled() or answer.exception() is not None:
-                    self._end()  # whatever it still does is of no use
+                is_cancelled = not answer.done() or answer.cancelled()
+                if is_cancelled or answer.exception() is not None:
+                    self._end(gently=is_cancelled and isinstance(request, StoreUpload))
                 self._answer = None
 
     async def close(self) -> None:
@@ -174,9 +177,12 @@ class StoreClient:
             process.link.post(self._setup)
         return self._process
 
-    def _end(self) -> None:
-        process, self._process = self._process, None
-        if process is not None:
+    def _end(self, *, gently: bool = False) -> None:
+        process = self._process
+        self._process = None
+        if process is not None and gently:
+            process.dismiss()
+        elif process is not None:
             process.kill()
 
     def _received(self, message: Any, fds: list[int]) -> None:
@@ -251,6 +257,12 @@ class _Process:
         """SIGKILL it; it is reaped when it is gone."""
         self.link.close()
         self._handle.send(signal.SIGKILL)
+
+    def dismiss(self) -> None:
+        """Hang up, at which it aborts its uploads and exits; kill it if that takes long."""
+        self.link.close()
+        timer = self._loop.call_later(_ABORT_S_MAX, self.kill)
+        self.gone.add_done_callback(lambda _: timer.cancel())
 
     def _reaped(self, status: int) -> None:
         self._popen.returncode = os.waitstatus_to_exitcode(status)

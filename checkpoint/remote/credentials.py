@@ -6,7 +6,7 @@ import re
 from urllib.parse import urlsplit
 
 from ftrain.checkpoint.remote.filesystems import place_name
-from ftrain.checkpoint.remote.trouble import error_detail
+from ftrain.checkpoint.remote.trouble import NoCredentialsError, error_detail, give_access
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import StoreRefusedError
 
@@ -14,10 +14,20 @@ _EXPIRED = re.compile(r"Expired_?Token|TokenRefreshRequired|token (has|is) expir
 _RENEWABLE = "a credentials file that is kept current, a credential_process or a role"
 
 
+def without_credentials(uri: str, error: StoreRefusedError) -> NoCredentialsError:
+    """The error for a refused request that had no signature, because no keys were found."""
+    name = place_name(uri)
+    return NoCredentialsError(
+        f"no AWS credentials were found, in the environment, in ~/.aws or from the machine's role,"
+        f" and {name} refuses access without them ({error_detail(error.__cause__ or error)}):"
+        f" {give_access(name)}"
+    )
+
+
 def with_renewal_advice(uri: str, error: StoreRefusedError) -> StoreRefusedError:
     """``error``, saying how to renew the credentials; transient if a renewal may just be late."""
     parts, variables = urlsplit(uri), inherited_environment()
-    if parts.scheme != "s3":
+    if parts.scheme != "s3" or isinstance(error, NoCredentialsError):
         return error
     in_uri = bool(parts.username and parts.password)
     fixed = in_uri or bool(variables.get("AWS_ACCESS_KEY_ID"))  # these hide all other sources

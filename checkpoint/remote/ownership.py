@@ -56,7 +56,7 @@ class PrefixOwnership:
 
     def read(self) -> OwnerRecord | None:
         """The record; None if no job has owned the prefix, as with earlier releases."""
-        return _decode(self._place.get_tagged(OWNER_NAME))
+        return self._decode(self._place.get_tagged(OWNER_NAME))
 
     def hold(
         self,
@@ -77,7 +77,7 @@ class PrefixOwnership:
         def change(found: Tagged | None) -> bytes | None:
             nonlocal obstacle, written
             written = None
-            record = _decode(found) or self._record_within_lease()
+            record = self._decode(found) or self._record_within_lease()
             if record and record.is_held_by(self._token):
                 written = record.renewed(holder, state)
                 return _encode(written)
@@ -93,7 +93,7 @@ class PrefixOwnership:
                     return None
             before_taking()
             taken = record.taken_by(holder) if record else OwnerRecord(holder=holder)
-            written = taken.renewed(holder, state)
+            written = replace(taken.renewed(holder, state), spaced_writes=self._place.spacing.found)
             return _encode(written)
 
         update(self._place, OWNER_NAME, change)
@@ -104,7 +104,7 @@ class PrefixOwnership:
     def require(self, *, adding: bool = False) -> None:
         """Check the right to change anything, or only that of ``adding`` checkpoints."""
         found = self._place.get_tagged(OWNER_NAME)
-        record = _decode(found)
+        record = self._decode(found)
         if self._token:
             self._checked(record, adding=adding)
         elif found and record and (left_s := self._left_s(record, found)):
@@ -120,7 +120,7 @@ class PrefixOwnership:
             return
 
         def change(found: Tagged | None) -> bytes:
-            return _encode(self._checked(_decode(found), adding=adding))
+            return _encode(self._checked(self._decode(found), adding=adding))
 
         update(self._place, OWNER_NAME, change)
 
@@ -128,7 +128,7 @@ class PrefixOwnership:
         """Let the next job start at once.  A coordinator that is still alive renews again."""
 
         def change(found: Tagged | None) -> bytes | None:
-            record = _decode(found)
+            record = self._decode(found)
             if record is None or not record.is_held_by(self._token):
                 return None
             return _encode(replace(record, state=OwnerState.RELEASED))
@@ -142,7 +142,7 @@ class PrefixOwnership:
             return
 
         def change(found: Tagged | None) -> bytes | None:
-            record = self._checked(_decode(found), adding=True)
+            record = self._checked(self._decode(found), adding=True)
             if generation <= record.reserved:
                 return None
             return _encode(self._checked(record, adding=False).reserving(generation))
@@ -182,18 +182,20 @@ class PrefixOwnership:
         """The rest of the lease.  The time of a new object tells the store's clock."""
         if record.state is OwnerState.RELEASED:
             return 0.0
-        self._place.put(CLOCK_NAME, b"\n")
+        self._place.put(CLOCK_NAME, b"%d\n" % time.time_ns())  # each write gets a new tag
         clock = self._place.get_tagged(CLOCK_NAME)
         return record.left_s(clock.modified_s - found.modified_s if clock else 0.0)
 
-
-def _decode(found: Tagged | None) -> OwnerRecord | None:
-    if found is None:
-        return None
-    try:
-        return msgspec.json.decode(found.content, type=OwnerRecord)
-    except BAD_INPUT:
-        return _DAMAGED
+    def _decode(self, found: Tagged | None) -> OwnerRecord | None:
+        """The record.  From here on, this process spaces its writes if the record says so."""
+        if found is None:
+            return None
+        try:
+            record = msgspec.json.decode(found.content, type=OwnerRecord)
+        except BAD_INPUT:
+            return _DAMAGED
+        self._place.spacing.adopt(found=record.spaced_writes)
+        return record
 
 
 def _encode(record: OwnerRecord) -> bytes:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 from urllib.parse import urlsplit
 
@@ -18,10 +19,16 @@ from ftrain.checkpoint.remote.backends.interface import (
     Tagged,
     Write,
 )
-from ftrain.checkpoint.remote.credentials import with_renewal_advice
+from ftrain.checkpoint.remote.backends.spacing import WriteSpacing
+from ftrain.checkpoint.remote.credentials import with_renewal_advice, without_credentials
 from ftrain.checkpoint.remote.filesystems import CLOUDS, place_name
 from ftrain.checkpoint.remote.protocol.limits import Limits
-from ftrain.checkpoint.remote.trouble import Retrying, WrongRegionError, explained
+from ftrain.checkpoint.remote.trouble import (
+    NoCredentialsError,
+    Retrying,
+    WrongRegionError,
+    explained,
+)
 from ftrain.comms.errors import ObjectStoreError, StoreRefusedError
 
 __all__ = ["Place", "Tagged", "Write"]
@@ -49,6 +56,7 @@ class Place:
         self.name = place_name(uri)
         self.limits = limits or Limits()
         self.read_slots = threading.BoundedSemaphore(self.limits.threads)  # one per ranged read
+        self.spacing = WriteSpacing()
         self._uri = uri
         self._is_bucket = urlsplit(uri).scheme in CLOUDS
         self._opened: Backend | None = None
@@ -76,7 +84,9 @@ class Place:
                     return self._in_region(action)
                 except StoreRefusedError as error:
                     self.close()
-                    if refused_at == progress():
+                    if self._lacks_credentials(error):
+                        raise without_credentials(self._uri, error) from error.__cause__
+                    if refused_at == progress() or isinstance(error, NoCredentialsError):
                         raise with_renewal_advice(self._uri, error) from error.__cause__
                     refused_at = progress()
 
@@ -116,7 +126,8 @@ class Place:
 
     def put(self, name: str, content: bytes) -> None:
         """Create or replace a small object."""
-        self.again(f"writing {self.where(name)}", lambda: self._backend.put(name, content))
+        write = partial(self._in_turn, name, lambda: self._backend.put(name, content))
+        self.again(f"writing {self.where(name)}", write)
 
     def put_if(self, name: str, content: bytes, tag: str | None) -> str | None:
         """Replace a small object if it still has ``tag``, or with None create it if it is missing.
@@ -128,11 +139,12 @@ class Place:
         Where the store does not enforce conditions, this reads, compares and writes.
         """
 
+        def has_tag(found: Tagged | None) -> bool:
+            return (None if found is None else found.tag) == tag
+
         def write() -> str | None:
-            if not self._enforces:
-                found = self._get(name)
-                if (None if found is None else found.tag) != tag:
-                    return None
+            if (not self._enforces or self.spacing.is_on) and not has_tag(self._get(name)):
+                return None
             if self._enforces is None:
                 with suppress(ConditionsUnsupportedError):
                     return self._backend.put_if(name, content, tag)
@@ -140,18 +152,29 @@ class Place:
                 return self._backend.put_if(name, content, tag)
             return self._backend.put(name, content)
 
-        return self._conditionally(name, content, write)
+        was_probed = self._enforces is not None
+        written = self._conditionally(name, content, write)
+        # Some stores, such as Ceph, refuse a condition that holds.  Each process has to find out.
+        is_suspect = written is None and not was_probed and has_tag(self.get_tagged(name))
+        if is_suspect and not self.enforces_conditions():
+            return self._conditionally(name, content, write)
+        return written
 
     def enforces_conditions(self) -> bool:
-        """Whether :meth:`put_if` is atomic here.  The first call tests it on a temporary object."""
+        """Whether :meth:`put_if` is atomic here.  The first call tests it on temporary objects.
+
+        That also finds out anew whether the store limits how often an object is written.
+        """
         if self._enforces is None:
-            name = f"probe-{secrets.token_hex(8)}{HIDDEN_SUFFIX}"
+            self.spacing.begin_probe()
+            created: dict[str, str | None] = {}
             try:
-                self._enforces = self._probe(name)
+                self._enforces = self._probe(created)
             except ConditionsUnsupportedError:
                 self._enforces = False
-            with suppress(ObjectStoreError):  # a leftover does no harm
-                self.remove(name)
+            for name in created:
+                with suppress(ObjectStoreError):  # a leftover does no harm
+                    self.remove(name)
         return self._enforces
 
     def open_reading(self, name: str) -> OpenObject:
@@ -170,7 +193,8 @@ class Place:
 
     def remove(self, name: str) -> None:
         """Remove an object, if it is there."""
-        self.again(f"removing {self.where(name)}", lambda: self._backend.remove(name))
+        remove = partial(self._in_turn, name, lambda: self._backend.remove(name))
+        self.again(f"removing {self.where(name)}", remove)
 
     def remove_folder(self, name: str) -> None:
         """Remove every object whose name begins with ``name`` and a slash."""
@@ -189,7 +213,7 @@ class Place:
                 if self._is_bucket:
                     from ftrain.checkpoint.remote.backends.bucket import Bucket
 
-                    self._opened = Bucket(self._uri, self.limits)
+                    self._opened = Bucket(self._uri, self.limits, self.spacing)
                 else:
                     from ftrain.checkpoint.remote.backends.folders import Folders
 
@@ -205,6 +229,13 @@ class Place:
                 if not self._backend.find_region():
                     raise
                 return action()
+
+    def _lacks_credentials(self, error: StoreRefusedError) -> bool:
+        is_anonymous = self._opened is not None and self._opened.lacks_credentials
+        return is_anonymous and not isinstance(error, NoCredentialsError)
+
+    def _in_turn(self, name: str, write: Callable[[], _A]) -> _A:
+        return self._backend.in_turn(name, write)
 
     def _sizes(self, folder: str) -> dict[str, int]:
         found = self._backend.sizes(folder)
@@ -222,7 +253,7 @@ class Place:
         def attempt() -> str | None:
             nonlocal attempts
             attempts += 1
-            tag = write()
+            tag = self._in_turn(name, write)
             if tag is None and attempts > 1:
                 found = self._get(name)
                 if found is not None and found.content == content:
@@ -231,18 +262,23 @@ class Place:
 
         return self.again(f"writing {self.where(name)}", attempt)
 
-    def _probe(self, name: str) -> bool:
-        def put_if(content: bytes, tag: str | None) -> str | None:
+    def _probe(self, created: dict[str, str | None]) -> bool:
+        """Each condition has an object of its own, so that waits between writes overlap."""
+
+        def put_if(name: str, content: bytes, tag: str | None) -> str | None:
             return self._conditionally(
                 name, content, lambda: self._backend.put_if(name, content, tag)
             )
 
-        first = put_if(b"created", None)
+        names = [f"probe-{secrets.token_hex(8)}{HIDDEN_SUFFIX}" for _ in range(3)]
+        for name in names:
+            created[name] = put_if(name, name.encode(), None)
+        first, second, third = names
         return (
-            first is not None
-            and put_if(b"created twice", None) is None
-            and put_if(b"replaced", first) is not None
-            and put_if(b"replaced with a stale tag", first) is None
+            None not in created.values()
+            and put_if(first, b"created twice", None) is None
+            and put_if(second, b"replaced", created[second]) is not None
+            and put_if(third, b"replaced with a wrong tag", created[second]) is None
         )
 
 

@@ -22,7 +22,8 @@ from ftrain.comms.errors import (
 )
 
 _T = TypeVar("_T")
-_DETAIL_CHARACTERS_MAX = 200
+DETAILS = "; details: "  # what follows has the user's own names, so it decides no error's type
+_DETAIL_CHARACTERS_MAX = 400
 _RANDOM = random.SystemRandom()  # a rank's own random numbers must not change
 
 # By the messages of backends/responses.py and of pyarrow, in this order.
@@ -32,7 +33,7 @@ _WRONG_REGION = re.compile(
 _MISSING = re.compile(r"NoSuchBucket|InvalidBucketName|ContainerNotFound")
 _FULL = re.compile(r"quota|InsufficientStorage|StorageFull|HTTP status 507|No space left", re.I)
 _REFUSED = re.compile(
-    r"HTTP status 40[13]|no credentials: |AccessControlException"
+    r"HTTP status 40[13]|AccessControlException"
     r"|ExpiredToken|InvalidToken|TokenRefreshRequired"  # S3 sends these with HTTP status 400
     r"|UnsupportedAlgorithm"  # what rclone's server says to a request without a signature
 )
@@ -42,6 +43,8 @@ _UNREACHABLE = re.compile(
     re.I,
 )
 _BUSY = re.compile(r"SlowDown|InternalError|HTTP status (409|429|5\d\d)")
+_NO_CREDENTIALS = "no credentials: "
+_NO_SCOPE = "Provided scope(s) are not authorized"  # Compute Engine's default scopes only read
 _THROTTLED = "HTTP status 429"  # its message may speak of a quota
 _CREDENTIALS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -58,6 +61,10 @@ class WrongRegionError(StoreMissingError):
     """The bucket is in another region than the one that was asked."""
 
 
+class NoCredentialsError(StoreRefusedError):
+    """No credentials were found.  It is retried, because their service may be down for a moment."""
+
+
 @contextmanager
 def explained(place: str) -> Iterator[None]:
     """Turn a backend's OSError into an :class:`ObjectStoreError` of the right kind."""
@@ -71,9 +78,11 @@ def explained(place: str) -> Iterator[None]:
 
 def translate_error(place: str, error: BaseException) -> ObjectStoreError:
     """What ``error`` means and what to do; ``place`` is the URI without anything secret."""
-    text = str(error)
+    text, _, details = str(error).partition(DETAILS)
     number = error.errno if isinstance(error, OSError) else None
     detail = error_detail(error)
+    if _NO_CREDENTIALS in text:
+        return NoCredentialsError(f"{place} can't be used ({detail}): {give_access(place)}")
     if _WRONG_REGION.search(text):
         return WrongRegionError(
             f"the bucket of {place} is in another region ({detail}): name it in the URI, as in"
@@ -86,7 +95,10 @@ def translate_error(place: str, error: BaseException) -> ObjectStoreError:
     if number in _FULL_NUMBERS or (_FULL.search(text) and _THROTTLED not in text):
         return StoreFullError(f"{place} is full ({detail}): make room there, or raise its quota")
     if number in _REFUSED_NUMBERS or _REFUSED.search(text):
-        return StoreRefusedError(f"{place} refuses access ({detail}): {_give_access(place)}")
+        advice = give_access(place)
+        if _NO_SCOPE in details:
+            advice = "give the machine the access scope storage-rw or cloud-platform"
+        return StoreRefusedError(f"{place} refuses access ({detail}): {advice}")
     if _UNREACHABLE.search(text):
         advice = "look at the network, and at the URI's endpoint"
         if place.startswith("s3:"):
@@ -108,7 +120,7 @@ def translate_error(place: str, error: BaseException) -> ObjectStoreError:
     return ObjectStoreError(f"{place} can't be used ({detail}): {advice}")
 
 
-def _give_access(place: str) -> str:
+def give_access(place: str) -> str:
     """What to do when it is refused."""
     scheme = place.partition(":")[0]
     if scheme == "file":
@@ -155,7 +167,8 @@ class Retrying:
             try:
                 return action()
             except ObjectStoreError as error:
-                if attempt == attempts or not error.transient:
+                may_pass = error.transient or isinstance(error, NoCredentialsError)
+                if attempt == attempts or not may_pass:
                     raise
                 pause_s = backoff_s(attempt, self._limits.pause_s, self._limits.pause_s_max)
                 self._tell(

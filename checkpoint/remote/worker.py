@@ -3,7 +3,8 @@
 ``python -m ftrain.checkpoint.remote.worker --fd N``: descriptor N is a local socket to the process
 that started it (client.py), whose first message is :class:`StoreSetup`.  It does one request at a
 time, at the lowest priority unless a predecessor starved, and ends with its parent.  The parent
-cancels a request by killing the process.
+cancels a request by killing the process.  It cancels an upload by closing the socket first: the
+next report of progress then fails, which aborts the upload.
 """
 
 from __future__ import annotations
@@ -222,8 +223,8 @@ class Worker:
             now = time.monotonic()
             if now < self._next_s:
                 return
-            self._next_s = now + _PROGRESS_S
             self._socket.send(StoreProgress(self._done_bytes, self._total_bytes))
+            self._next_s = now + _PROGRESS_S  # after a failure, each thread has to fail too
 
     def _tell(self, text: str) -> None:
         self._say(StoreTold(text))

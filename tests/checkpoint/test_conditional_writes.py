@@ -114,7 +114,7 @@ def test_each_write_fails_once(moto, prefix, fault):
     with gateway(moto, prefix, **faults) as uri, closing(Place(uri, QUICK, told.append)) as place:
         assert place.enforces_conditions()
         check_conditions(place)
-    assert len(told) == len(seen) == 8
+    assert len(told) == len(seen) == 10
 
 
 def test_a_write_that_was_replaced_before_its_retry_has_lost(moto, prefix):

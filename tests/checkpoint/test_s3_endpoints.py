@@ -47,6 +47,13 @@ def test_the_environment_names_the_server(s3, monkeypatch):
     assert endpoint("s3://a.b?region=cn-north-1") == "https://s3.cn-north-1.amazonaws.com.cn/a.b"
 
 
+def test_aws_region_wins_over_the_default_region(monkeypatch):
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-3")
+    assert settings("s3://bucket/run", ONCE).config["region"] == "us-east-1"
+    monkeypatch.delenv("AWS_REGION")
+    assert settings("s3://bucket/run", ONCE).config["region"] == "eu-west-3"
+
+
 def test_virtual_addressing_puts_the_bucket_into_the_host_name(s3, monkeypatch):
     seen = set()
 
@@ -86,6 +93,18 @@ def test_a_private_certificate(tmp_path, monkeypatch, request):
     with closing(Place(f"{uri}&tls_ca_file_path={cert}", ONCE)) as place:
         place.put("a", b"0123")
         assert place.open_reading("a").read_at(2, 1) == b"12"
+    other = tmp_path / "other.pem"
+    subprocess.run(
+        [*command.replace("=test", "=a").split(), "-out", other, "-keyout", "-"], check=True
+    )
+    (tmp_path / "bundle.pem").write_text(other.read_text() + cert.read_text())
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "bundle.pem"))
+    with closing(Place(uri, ONCE)) as place:
+        assert place.open_reading("a").read_at(2, 1) == b"12"
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "absent.pem"))
+    with pytest.raises(ConfigError, match="AWS_CA_BUNDLE can't be read"):
+        Place(uri, ONCE).sizes()
+    monkeypatch.delenv("AWS_CA_BUNDLE")
     monkeypatch.setenv("SSL_CERT_FILE", str(cert))
     with closing(Place(uri, ONCE)) as place:
         assert place.get("a") == b"0123"

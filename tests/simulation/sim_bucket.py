@@ -12,6 +12,7 @@ import itertools
 import threading
 from collections import Counter
 
+from ftrain.checkpoint.remote.backends.spacing import WriteSpacing
 from ftrain.checkpoint.remote.place import Tagged
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.comms.errors import StoreUnreachableError
@@ -104,6 +105,7 @@ class PlainPlace:
 
     name = "s3://bucket/run"
     limits = Limits()
+    spacing = WriteSpacing()
 
     def __init__(self, bucket, writer=None):
         self._bucket = bucket

@@ -40,6 +40,8 @@ _SYNC_BYTES_PER_S_MIN = 250_000
 class Folders:
     """The ``Backend`` for file systems.  A file's tag is the digest of its content."""
 
+    lacks_credentials = False
+
     def __init__(self, uri: str, limits: Limits) -> None:
         self._name = place_name(uri)
         self._limits = limits
@@ -79,6 +81,10 @@ class Folders:
             lambda nbytes, offset: self._call(file.read_at, nbytes, offset),
             close,
         )
+
+    def in_turn(self, name: str, write: Callable[[], _T]) -> _T:
+        """Call ``write``.  A file may be written at any time."""
+        return write()
 
     def put(self, name: str, content: bytes) -> str:
         """Replace a small file atomically."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from ftrain.checkpoint.formats.manifest import MANIFEST_BYTES_MAX
 from ftrain.comms.errors import CorruptionError, ObjectStoreError
 
+_T = TypeVar("_T")
 Write = Callable[[memoryview | bytes], object]
 HIDDEN_SUFFIX = ".ftrain-tmp"  # of locks and probes, which listings leave out
 
@@ -57,6 +58,8 @@ class OpenObject:
 class Backend(Protocol):
     """One attempt at each operation; thread-safe.  Failures are OSErrors."""
 
+    lacks_credentials: bool  # none were found, so its requests are anonymous
+
     def sizes(self, folder: str) -> dict[str, int]:
         """The sizes of the objects below ``folder`` ("" for all), by relative name."""
 
@@ -68,6 +71,9 @@ class Backend(Protocol):
 
     def open(self, name: str) -> OpenObject:
         """Open an object for reading; raises FileNotFoundError."""
+
+    def in_turn(self, name: str, write: Callable[[], _T]) -> _T:
+        """Call ``write``, which changes ``name``, once the store allows that."""
 
     def put(self, name: str, content: bytes) -> str:
         """Write a small object, and return its tag."""

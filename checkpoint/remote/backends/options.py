@@ -16,6 +16,7 @@ _SERVER = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 _PORT_MAX = 65535
+_LIMITS_WRITES = (".googleapis.com", ".r2.cloudflarestorage.com")
 _BUCKET = re.compile(r"[\w.-]+", re.ASCII)
 
 
@@ -29,6 +30,11 @@ class StoreSettings:
     credential_provider: Callable[[], Any] | None = None
     client_options: dict[str, Any] = field(default_factory=dict)
     retry_timeout_s: float | None = None
+
+    @property
+    def limits_writes(self) -> bool:
+        """Whether the server is known to allow an object only one write a second."""
+        return (urlsplit(self.endpoint).hostname or "").endswith(_LIMITS_WRITES)
 
 
 def uri_options(uri: str, own: Collection[str]) -> dict[str, str]:

@@ -5,17 +5,20 @@ The rest of that text is dropped.  It has URLs, which may hold a secret or look 
 
 from __future__ import annotations
 
+import html
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
 from ftrain.checkpoint.remote.backends.library import obstore
+from ftrain.checkpoint.remote.trouble import DETAILS
 
 _METHOD = re.compile(r"Error performing ([A-Z]+) ")
 _STATUS = re.compile(r"(?:status code: |\(code: )(\d{3})")  # the latter is from Azure's batches
 _CODE = re.compile(r"<Code>(\w+)</Code>")
 _MESSAGE = re.compile(r"<Message>([^<\n]+)")
+_DETAILS = re.compile(r"<Details>([^<\n]+)")  # where GCS gives the reason
 _CAUSE = re.compile(
     r'(?:message|error): "([^"]+)"|\b(InvalidCertificate\(\s*\w+|InvalidContentType)'
 )
@@ -29,6 +32,11 @@ class RequestError(OSError):
     method = ""
     status = 0
     code = ""
+
+    @property
+    def throttled(self) -> bool:
+        """Whether the store asks for fewer requests."""
+        return self.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 
 
 class MissingObjectError(RequestError, FileNotFoundError):
@@ -56,6 +64,8 @@ def parse_error(text: str) -> RequestError:
     if status or code:
         words = code, f"HTTP status {status or 200}", _find(_MESSAGE, summary)
         detail = ", ".join(filter(None, words))
+        if details := _find(_DETAILS, summary):
+            detail = f"{detail.rstrip('.')}{DETAILS}{html.unescape(details)}"
     elif "HTTP error" in summary:
         detail = f"network error: {_network_cause(summary, debug)}"
     else:

@@ -26,6 +26,7 @@ from ftrain.comms.errors import ConfigError
 
 _VIRTUAL = "force_virtual_addressing"
 _CA_FILE = "tls_ca_file_path"
+_CA_BUNDLE = "AWS_CA_BUNDLE"
 _HOST_LABEL = re.compile(r"[a-z0-9-]{1,63}")
 _DIRECTORY_BUCKET = re.compile(r".+--([a-z0-9-]+)--x-s3")
 _FROM_FILES = frozenset({"shared-credentials-file", "config-file"})
@@ -53,7 +54,11 @@ def settings(uri: str, limits: Limits, region: str = "") -> StoreSettings:
     config["aws_endpoint_url_s3"] = endpoint
     config["virtual_hosted_style_request"] = True
     config["disable_bulk_delete"] = True  # not every server has it
-    client_options = _certificate_options(uri, options)
+    client_options = {}
+    if _CA_FILE in options:
+        client_options = _certificate_options(uri, _CA_FILE, options[_CA_FILE])
+    elif endpoint.startswith("https:") and variables.get(_CA_BUNDLE):
+        client_options = _certificate_options(uri, _CA_BUNDLE, variables[_CA_BUNDLE])
     provider = _fixed_keys(uri, variables) or _renewable_keys(limits)
     if provider is None:
         config["skip_signature"] = True
@@ -67,15 +72,13 @@ def _is_virtual(uri: str, options: Mapping[str, str]) -> bool:
     return value in ("true", "1")
 
 
-def _certificate_options(uri: str, options: Mapping[str, str]) -> dict[str, str]:
-    if _CA_FILE not in options:
-        return {}
+def _certificate_options(uri: str, source: str, path: str) -> dict[str, str]:
     try:
-        certificates = Path(options[_CA_FILE]).read_text("ascii", errors="ignore")
+        certificates = Path(path).expanduser().read_text("ascii", errors="ignore")
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates)
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{place_name(uri)}: {_CA_FILE} can't be read ({error}): name a PEM file"
+            f"{place_name(uri)}: {source} can't be read ({error}): name a PEM file"
         ) from None
     return {"root_certificate": certificates}
 
@@ -91,7 +94,7 @@ def _configured_server(variables: Mapping[str, str], scheme: str | None) -> str:
 
 
 def _configured_region(variables: Mapping[str, str]) -> str:
-    if region := variables.get("AWS_DEFAULT_REGION") or variables.get("AWS_REGION"):
+    if region := variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION"):
         return region
     from botocore.exceptions import BotoCoreError
     from botocore.session import Session

@@ -49,6 +49,7 @@ class OwnerRecord:
     reserved: int = 0  # the highest generation under which any owner so far may write
     rescuer: str = ""  # the token of the previous launch, while its surviving nodes may still save
     former: tuple[str, ...] = ()  # the latest tokens that were replaced
+    spaced_writes: bool = False  # the store refused the owner's probe two writes within a second
 
     def is_held_by(self, token: str) -> bool:
         """Whether ``token`` may change anything.  Only another job ends that, not a release."""

@@ -25,7 +25,7 @@ from ftrain.checkpoint.remote.protocol.ownership import (
     OwnerRecord,
     OwnerState,
 )
-from ftrain.comms.errors import DivergedError, FtrainError, PrefixOwnedError
+from ftrain.comms.errors import DivergedError, FtrainError, PrefixOwnedError, StoreUnreachableError
 from ftrain.comms.host.process import pid_namespace
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import FtrainConfig
@@ -34,6 +34,8 @@ from ftrain.launch.common.output.host_names import host_name
 _POLL_S = 1.0
 _REQUEST_S_MAX = 600.0
 _BRIEF_S = 5.0  # for a request that delays the job's end
+_RELEASE_ATTEMPTS = 3
+_RELEASE_PAUSE_S = 0.25
 _KEY_ROUNDS = 100_000  # whoever reads the bucket must not be able to try secrets quickly
 # A renewal that hangs has to be repeated within the lease.
 _RENEWING = Limits(connect_timeout_s=5.0, request_timeout_s=10.0, attempts=1)
@@ -160,10 +162,11 @@ class PrefixLease:
     async def renew(
         self, state: OwnerState, timeout_s: float | None = _BRIEF_S
     ) -> FtrainError | None:
-        """Try :meth:`take` once; returns the error only if another job is in the way."""
+        """Try :meth:`take`; returns the error only if another job is in the way."""
         with suppress(FtrainError, TimeoutError):  # the uploads report a store that fails
             try:
-                await asyncio.wait_for(self.take(state), timeout_s)
+                work = self._release() if state is OwnerState.RELEASED else self.take(state)
+                await asyncio.wait_for(work, timeout_s)
             except (PrefixOwnedError, DivergedError) as error:
                 return error
         return None
@@ -171,6 +174,14 @@ class PrefixLease:
     async def aclose(self) -> None:
         """End the worker.  The lease runs on."""
         await self._client.close()
+
+    async def _release(self) -> StoreHeld:
+        """No later renewal repeats a release, so it gets several attempts."""
+        for _ in range(_RELEASE_ATTEMPTS - 1):
+            with suppress(StoreUnreachableError):
+                return await self.take(OwnerState.RELEASED)
+            await asyncio.sleep(_RELEASE_PAUSE_S)
+        return await self.take(OwnerState.RELEASED)
 
     async def _ask(self, request: StoreHold) -> StoreHeld:
         answer = await self._client.ask(request, _REQUEST_S_MAX)
