@@ -44,7 +44,7 @@ _UNREACHABLE = re.compile(
 )
 _BUSY = re.compile(r"SlowDown|InternalError|HTTP status (409|429|5\d\d)")
 _NO_CREDENTIALS = "no credentials: "
-_NO_SCOPE = "Provided scope(s) are not authorized"  # Compute Engine's default scopes only read
+_NO_SCOPE = re.compile(r"Provided scope.* not authorized")  # Compute Engine's default only reads
 _THROTTLED = "HTTP status 429"  # its message may speak of a quota
 _CREDENTIALS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -96,7 +96,7 @@ def translate_error(place: str, error: BaseException) -> ObjectStoreError:
         return StoreFullError(f"{place} is full ({detail}): make room there, or raise its quota")
     if number in _REFUSED_NUMBERS or _REFUSED.search(text):
         advice = give_access(place)
-        if _NO_SCOPE in details:
+        if _NO_SCOPE.search(details):
             advice = "give the machine the access scope storage-rw or cloud-platform"
         return StoreRefusedError(f"{place} refuses access ({detail}): {advice}")
     if _UNREACHABLE.search(text):

@@ -6,6 +6,7 @@ import random
 import threading
 from contextlib import ExitStack, aclosing, closing
 from dataclasses import replace
+from datetime import timedelta
 
 import pytest
 from botocore.credentials import Credentials
@@ -365,6 +366,23 @@ def test_a_gap_in_the_credentials_is_waited_for(cause, lookups, tmp_path):
             job.process().versions()
     assert not lookups
     assert (caught.value.exit_code, caught.value.transient) == (2, False)
+
+
+def test_a_gap_while_a_client_renews_its_credentials(lookups, monkeypatch, tmp_path):
+    def read(self):
+        if failures:
+            raise failures.pop()
+        return self
+
+    failures = []
+    monkeypatch.setattr(s3, "_REREAD_AFTER", timedelta(0))
+    monkeypatch.setattr(Credentials, "get_frozen_credentials", read)
+    with mock_store(needs_keys=True) as store, Job(store, tmp_path) as job:
+        place = job.process().place
+        place.put("a", b"x")
+        failures.extend([AGENT_DOWN] * 3)
+        assert place.get("a") == b"x"
+    assert ["container-role: Read timeout" in line for line in job.told] == [True] * 3
 
 
 def test_a_public_bucket_is_read_without_credentials(lookups, tmp_path):

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import multiprocessing.connection
 import os
+import shutil
 import socket
 import ssl
 import struct
@@ -251,6 +252,8 @@ def test_a_clients_error_can_pass_if_the_servers_answer_can(library, url_of, mon
     # Those two ask only for the size here.
     answers = ANSWERS | ({} if library in ("fsspec", "huggingface_hub") else {"cut": True})
     if library == "webdataset":  # curl's exit code is the same for each status
+        if not shutil.which("curl"):
+            pytest.skip("needs curl")
         answers = {answer: passes and not answer.isdigit() for answer, passes in answers.items()}
     calls = [partial(CLIENTS[library], url_of(answer)) for answer in answers]
     for errors in (list(map(raised, calls)), raised_in_worker(calls)):
