@@ -49,6 +49,8 @@ class DirectUploads(JobFeature):
         self._chosen = known is not None
         self.uploaded_step = known.step if known else -1
         self.own_refusal = ""
+        formation = job.machine.hard.formation
+        self._was_direct = formation is not None and formation.bucket is not None
         # Whether each node sees this coordinator's checkpoint directory.
         self._shares = {job.spec.config.launch.node_rank: True}
         self._written: dict[int, WrittenData] = {}
@@ -74,7 +76,7 @@ class DirectUploads(JobFeature):
             return False
         launch = config.launch
         is_alone = bool(launch.local_nodes) or launch.nnodes + launch.spares == 1
-        return self.active or (is_alone and config.spot.preemptible)
+        return self.active or self._was_direct or (is_alone and config.spot.preemptible)
 
     def messages(self) -> MessageHandlers:
         """A supervisor has looked for the checkpoint directory."""
@@ -113,6 +115,7 @@ class DirectUploads(JobFeature):
         """Have the nodes of a job on one host write to its disk again."""
         self.store = None
         self._chosen = False
+        self._was_direct = True
         self._job.input(self._job.machine.upload_directly, None)
 
     async def await_checks(self) -> None:

@@ -138,6 +138,16 @@ def test_a_last_checkpoint_on_disk_is_uploaded_before_the_end(
     assert (DENIED in end.reason) == bool(code)
 
 
+def test_a_job_that_has_fallen_back_to_its_disk_still_owes_the_upload(tmp_path):
+    async def promises():
+        write_in_bucket(tmp_path / "checkpoints", InBucket("there", 5))
+        direct = job_with_bucket(tmp_path, "launch.spares=1").features[DirectUploads]
+        direct.end()
+        return direct.active, direct.is_promised
+
+    assert asyncio.run(promises()) == (False, True)
+
+
 # ---- denied writes
 
 
