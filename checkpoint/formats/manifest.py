@@ -37,6 +37,7 @@ FORMAT: Final = 2  # of the other records
 MANIFEST_FORMAT: Final = 3  # format 2 has no index, and its files no summary
 MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 DIRECT_KEY = "direct"  # in a manifest's `extra`: it was uploaded from memory, and is on no disk
+BEST_KEY = "best_step"  # there, and in a rank's small state: the trainer's best step so far
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _T = TypeVar("_T", bound="DataclassInstance")
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
@@ -128,6 +129,12 @@ class PublishedVersion:
     def overflows_since(self) -> int | None:
         """The step from which a loss scaler had skipped the updates, if it was skipping them."""
         step = self.manifest.extra.get(overflows.MANIFEST_KEY)
+        return step if isinstance(step, int) else None
+
+    @property
+    def best_step(self) -> int | None:
+        """The step of the trainer's best checkpoint so far, if the job keeps that one."""
+        step = self.manifest.extra.get(BEST_KEY)
         return step if isinstance(step, int) else None
 
     @property

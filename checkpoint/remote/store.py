@@ -367,7 +367,8 @@ class RemoteStore:
         mine = [v.key for v in survey.versions if v.manifest.run_id == run_id and v.key not in bad]
         keep = policy.remaining(mine, (version.key for version in survey.hidden))
         keep |= {version.key for version in survey.unrecorded} | survey.marked_kept(policy)
-        keep |= (frozenset(active) | _keys(_PIN, sizes) | survey.before_overflows) - bad
+        pinned = _keys(_PIN, sizes)
+        keep |= (frozenset(active) | pinned | survey.before_overflows | survey.bests(pinned)) - bad
         keep |= {version.key for version in survey.needing_rebuild}
         if direct is not None:
             only_here = {v.key for v in survey.versions if DIRECT_KEY in v.manifest.extra}

@@ -39,6 +39,7 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageSta
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.formats.manifest import (
+    BEST_KEY,
     DurableVersion,
     FenceFile,
     FileRecord,
@@ -374,9 +375,11 @@ class DurableStore:
         if lost_stages:
             manifest = replace(manifest, lost_stages=lost_stages)
         with closing(self._open_file(fence, version.step, 0)) as first:
-            saved = decode_entry(read_small(first), overflows.STATE_KEY)
-        if streak := overflows.saved_streak(saved or {}):
-            manifest = replace(manifest, extra={overflows.MANIFEST_KEY: streak.step})
+            small = read_small(first)
+        if streak := overflows.saved_streak(decode_entry(small, overflows.STATE_KEY) or {}):
+            manifest.extra[overflows.MANIFEST_KEY] = streak.step
+        if isinstance(best_step := decode_entry(small, BEST_KEY), int):
+            manifest.extra[BEST_KEY] = best_step
         return self._publish(root, manifest, heads)
 
     # ---- reading

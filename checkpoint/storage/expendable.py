@@ -53,7 +53,8 @@ def expendable(
 ) -> frozenset[VersionKey]:
     """The run's sound checkpoints that nothing but ``keep_last`` keeps; never the newest."""
     mine = [version.key for version in survey.versions if version.manifest.run_id == run_id]
-    return replace(policy, last=1).retired(mine) - survey.before_overflows - frozenset(held)
+    needed = survey.before_overflows | survey.bests(held) | frozenset(held)
+    return replace(policy, last=1).retired(mine) - needed
 
 
 def marked_expendable(directory: Path) -> list[VersionKey]:

@@ -48,8 +48,9 @@ def sweep_directory(
     survey = take_survey()
     bad = {v.key for v in survey.versions if v.version in withdrawn}
     mine = [v.key for v in survey.versions if v.manifest.run_id == run_id and v.key not in bad]
-    keep = (policy.kept(mine) | frozenset(active) | list_pinned(directory)) - bad
-    keep |= survey.before_overflows - bad
+    pinned = list_pinned(directory)
+    keep = (policy.kept(mine) | frozenset(active) | pinned) - bad
+    keep |= (survey.before_overflows | survey.bests(pinned)) - bad
     superseded = {v.key for v in survey.superseded} if policy.satisfied(mine) else set()
     keep |= {version.key for version in survey.hidden} - superseded
     keep |= survey.marked_kept(policy) | {version.key for version in survey.needing_rebuild}

@@ -7,7 +7,7 @@ no other differences between them than these.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import takewhile
@@ -91,6 +91,15 @@ class Survey(Generic[_V_co]):
         earlier = [version for version in self.versions if version.step <= step]
         learning = [one for one in earlier if one.step < step and one.overflows_since is None]
         return frozenset(version.key for version in (learning or earlier)[:1])
+
+    def best_of(self, version: PublishedVersion) -> _V_co | None:
+        """The checkpoint of ``version``'s best step; None if it has none, or that one is lost."""
+        return next((one for one in self.versions if one.step == version.best_step), None)
+
+    def bests(self, pinned: Collection[VersionKey]) -> frozenset[VersionKey]:
+        """The best checkpoints of the newest version, and of the pinned ends of earlier runs."""
+        ends = [*self.versions[:1], *(one for one in self.versions if one.key in pinned)]
+        return frozenset(best.key for best in map(self.best_of, ends) if best is not None)
 
     def marked_kept(self, policy: Retention) -> frozenset[VersionKey]:
         """The marked ones that retention keeps: all that are set aside, and recent unsound ones."""

@@ -152,6 +152,10 @@ class Word(IntEnum):
     COMPLETE = 139  # 1 = that one has restored a state that has no step left
     FAULT_OFFSET = 140  # 1 + the STEP_OFFSET of the launch's first one with steps left; 0 = none
     SAVE_ORDER = 141  # agent -> rank without snapshots: checkpoint this boundary or a later one
+    AWAITED_EPOCH = 142  # of a snapshot that no later one replaces until it is checkpointed
+    AWAITED_STEP = 143  # its boundary, written last; 0 = none
+    AWAITED_SAVED = 144  # agent -> rank: the awaited boundary that has its checkpoint
+    AWAITED_FAILED = 145  # ... and the one that gets none
     SUCCEEDED_PID = 150  # the process has only its exit handlers and the exit with code 0 left
     COLLECTIVES_UNREAD = 160  # 1 = the tables lack what torch's flight recorder has
     GROUPS_READ = 161  # rows in the table of what it has shown

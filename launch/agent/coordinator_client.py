@@ -31,7 +31,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.comms.transport.channel import Channel, Identity
 from ftrain.launch.agent.oversized import post_what_fits
-from ftrain.launch.common.checkpoints.save_messages import SaveOrder
+from ftrain.launch.common.checkpoints.save_messages import AwaitedAnswer, SaveOrder
 from ftrain.launch.common.coordination.leader_address import coordinator_channel
 from ftrain.launch.common.object_store.upload_orders import UploadCancel, UploadOrder
 from ftrain.launch.common.records.relay import RecordsOffer
@@ -68,6 +68,7 @@ class CoordinatorClient:
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
         self.on_repair: Callable[[RepairOrder], None] | None = None
         self.on_save: Callable[[SaveOrder], None] | None = None
+        self.on_awaited: Callable[[AwaitedAnswer], None] | None = None
         # These are the newest that any coordinator has sent.
         self.mtbf = NO_MTBF
         self.checkpoint_every_s = 0.0
@@ -102,7 +103,9 @@ class CoordinatorClient:
         if kind == "total_steps":
             self._repeated[kind] = self._notices[-1]
         elif kind == "save":
-            self._repeated[kind] = Notice(kind, text, {**data, "repeated": True})
+            # The request for one particular snapshot is not replaced by one for any later step.
+            key = "keep" if "epoch" in data else kind
+            self._repeated[key] = Notice(kind, text, {**data, "repeated": True})
         self._send_notices()
 
     async def run(self) -> None:
@@ -152,6 +155,8 @@ class CoordinatorClient:
             self.on_repair(message)
         elif isinstance(message, SaveOrder) and self.on_save:
             self.on_save(message)
+        elif isinstance(message, AwaitedAnswer) and self.on_awaited:
+            self.on_awaited(message)
 
     def _send_notices(self) -> None:
         while self._notices and self.connected:

@@ -136,6 +136,7 @@ class Agent:
         ranks, snapshots = self._ranks, self._snapshots
         self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
         self._coordinator.on_save = lambda order: ranks.order_checkpoint(order.step)
+        self._coordinator.on_awaited = ranks.answer_awaited
         self._effects = self._make_effects()
 
     def _make_effects(self) -> dict[type, Callable[[Any], None]]:

@@ -53,6 +53,7 @@ from ftrain.launch.agent.slow_exits import SlowExits
 from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.standby import StandbyRanks
+from ftrain.launch.common.checkpoints.save_messages import AwaitedAnswer
 from ftrain.launch.common.processes.exits import exits_by_itself
 from ftrain.launch.common.processes.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
@@ -674,10 +675,10 @@ class RankRunner:
             self._coordinator.notify("save", "", step=progress.save_step)
         self._save_step = progress.save_step
         if self.group is not None:
-            self._keep_previous_run(self.group, progress)
+            self._keep_snapshot(self.group, progress)
 
-    def _keep_previous_run(self, group: RankGroup, progress: Progress) -> None:
-        """Ask for a checkpoint of the snapshot that the next trainer or run will replace."""
+    def _keep_snapshot(self, group: RankGroup, progress: Progress) -> None:
+        """Ask for a checkpoint of a trainer's best step, or of the previous trainer's last one."""
         if progress.keep is not None and progress.keep != group.keep:
             group.keep = keep = progress.keep
             self._coordinator.notify("save", "", step=keep.step + 1, epoch=keep.epoch)
@@ -686,6 +687,11 @@ class RankRunner:
         """Have ranks without snapshots write a checkpoint of ``step`` or a later one."""
         if self.group is not None:
             self.group.order_checkpoint(step)
+
+    def answer_awaited(self, answer: AwaitedAnswer) -> None:
+        """Let the ranks take later snapshots again."""
+        if self.group is not None:
+            self.group.answer_awaited(answer.step, saved=answer.saved)
 
     def hold(self, effect: HoldRanks) -> None:
         """Pause the ranks at their next step boundary."""

@@ -414,7 +414,6 @@ class RankGroup:
         steps = [page[Word.STEP] for page in pages]
         medians = [page[Word.STEP_MEDIAN_NS] for page in pages]
         median_ns = statistics.median(medians)
-        keep_step = min(page[Word.KEEP_STEP] for page in pages)
         return Progress(
             step=min(steps),
             step_max=max(steps),
@@ -424,7 +423,7 @@ class RankGroup:
             step_s=median_ns / _SECOND_NS,
             total_steps=pages[0][Word.TOTAL_STEPS],
             save_step=min(page[Word.SAVE_STEP] for page in pages),
-            keep=VersionId(pages[0][Word.KEEP_EPOCH], keep_step) if keep_step else None,
+            keep=_snapshot_to_keep(pages),
         )
 
     def fleet_bytes(self) -> tuple[int, int]:
@@ -484,6 +483,11 @@ class RankGroup:
         """Tell every rank to vote for a checkpoint, unless it has one of ``step`` or later."""
         for rank in self.ranks:
             rank.page[Word.SAVE_ORDER] = step
+
+    def answer_awaited(self, step: int, *, saved: bool) -> None:
+        """Tell every rank whether its awaited snapshot of ``step`` has got a checkpoint."""
+        for rank in self.ranks:
+            rank.page[Word.AWAITED_SAVED if saved else Word.AWAITED_FAILED] = step
 
     def assume(self, mtbf: Mtbf, checkpoint_every_s: float = 0.0) -> None:
         """Tell every rank the failure rate, and the checkpoint interval that follows from it."""
@@ -577,6 +581,19 @@ class RankGroup:
 
     def _latest(self, word: Word) -> int:
         return max(rank.page[word] for rank in self.ranks)
+
+
+def _snapshot_to_keep(pages: Sequence[TelemetryPage]) -> VersionId | None:
+    """The newest snapshot of which the ranks want a checkpoint.
+
+    One rank is enough for an awaited one: it may be a step ahead while rank 0 still saves.
+    """
+    first = max(pages, key=lambda page: page[Word.AWAITED_STEP])
+    awaited_step = first[Word.AWAITED_STEP]
+    keep_step = min(page[Word.KEEP_STEP] for page in pages)
+    if awaited_step > keep_step:
+        return VersionId(first[Word.AWAITED_EPOCH], awaited_step)
+    return VersionId(pages[0][Word.KEEP_EPOCH], keep_step) if keep_step else None
 
 
 def _boundary(page: TelemetryPage) -> int:

@@ -191,6 +191,11 @@ def _add_transfers(add: Callable[..., Any], of_step: dict[str, Any]) -> None:
     targets = (*kinds, "huggingface")
     exporting.add_argument("--to", required=True, choices=targets, help="output format")
     exporting.add_argument("--step", **of_step)
+    exporting.add_argument(
+        "--best",
+        action="store_true",
+        help="export the trainer's best step up to that checkpoint, which jobs with a bucket keep",
+    )
     what = exporting.add_mutually_exclusive_group()
     what.add_argument("--model-only", action="store_true", help="export one model (default)")
     what.add_argument("--all", action="store_true", help="export all models and optimizers")
@@ -270,6 +275,7 @@ def _export(found: argparse.Namespace) -> int:
         found.out,
         found.to,
         step=found.step,
+        best=found.best,
         everything=found.all,
         model=found.model,
         shard_size=found.shard_size,

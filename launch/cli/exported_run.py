@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.storage.versions import Survey
+from ftrain.comms.errors import UsageError
 from ftrain.launch.common.checkpoints.saved_runs import SavedRuns, step_text
 from ftrain.runtime.extensions.experiment.records import Record
 
@@ -78,6 +80,41 @@ class ExportedRun:
             return f"{text}; it has no checkpoint"
         offset = (self.runs.holder(kept) or record).offset
         return f"{text}; --step {kept.step} exports its step {kept.step - offset}"
+
+
+def require_best(
+    survey: Survey[PublishedVersion], runs: SavedRuns, version: PublishedVersion
+) -> PublishedVersion:
+    """The checkpoint of the best step up to ``version``; raises UsageError if there is none."""
+    if (best := survey.best_of(version)) is not None:
+        return best
+    holder = runs.holder(version)
+    if version.best_step is None:
+        raise UsageError(
+            f"{step_text(version, holder)} names no best step: a job keeps one if it has "
+            "checkpoint.remote, and a trainer that has saved a best checkpoint. Leave out --best"
+        )
+    raise UsageError(f"{_lost_text(version, holder)}: leave out --best to export the last step")
+
+
+def best_note(
+    survey: Survey[PublishedVersion], runs: SavedRuns, version: PublishedVersion, *, exported: bool
+) -> list[str]:
+    """A line on the best step up to ``version``, if it has one."""
+    holder = runs.holder(version)
+    if version.best_step is None:
+        return []
+    if (best := survey.best_of(version)) is None:
+        return [_lost_text(version, holder)]
+    if exported or best.key == version.key:
+        return [f"this is the trainer's best step up to {step_text(version, holder)}"]
+    return [f"the trainer's best model is {step_text(best, runs.holder(best))}: --best exports it"]
+
+
+def _lost_text(version: PublishedVersion, holder: Record | None) -> str:
+    assert version.best_step is not None
+    step = version.best_step - (holder.offset if holder else 0)
+    return f"the trainer's best model was that of step {step}, which has no checkpoint here"
 
 
 def _state_text(record: Record) -> str:

@@ -48,6 +48,7 @@ class _Row:
     counts: bool = True  # as part of the run's history; of a damaged one it is not asked
     damage: str = ""  # a file that is missing or has another size
     pinned: bool = False
+    best: bool = False  # it is kept as a trainer's best step
     trainer: Record | None = None  # if the program has several
     found: list[str] | None = None  # damage that was found in reading all of it; None: not read
     mark: Mark | None = None
@@ -73,6 +74,7 @@ class _Row:
             "damage": self.found or [],
             "counts": self.counts,
             "pinned": self.pinned,
+            "best": self.best,
             "trainer": self.trainer and self.trainer.number,
             "mark": self.mark and {"kind": self.mark.kind, "reason": self.mark.reason},
             "non_finite": list(self.non_finite),
@@ -82,7 +84,7 @@ class _Row:
     def cells(self, now_s: float) -> tuple[str, ...]:
         """The row as table cells."""
         remarks = [self.trainer.at(self.version.step)] if self.trainer else []
-        remarks += ["pinned"] * self.pinned
+        remarks += ["pinned"] * self.pinned + ["best"] * self.best
         if self.version.lost_stages:
             remarks.append(self.version.incompleteness)
         if (since := self.version.overflows_since) is not None:
@@ -319,6 +321,7 @@ def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
     """Every version whose manifest can be read, newest first, and a message for each damage."""
     survey = survey_job(store)
     pinned = store.pinned()
+    bests = survey.bests(pinned)
     runs = read_runs(store, survey)
     rows = [_Row(store, version) for version in (*survey.versions, *survey.incomplete)]
     rows += [_Row(store, version, counts=False) for version in survey.hidden]
@@ -326,6 +329,7 @@ def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
     rows += [_Row(store, one.version, damage=one.damage) for one in survey.damaged]
     for row in rows:
         row.pinned = row.version.key in pinned
+        row.best = row.version.key in bests
         row.trainer = runs.holder(row.version) if row.counts and runs.has_several else None
     rows.sort(key=lambda row: row.version.key, reverse=True)
     return rows, [*survey.defects, *filter(None, [runs.problem])]
@@ -361,7 +365,9 @@ def _told(
     tensors: Sequence[SavedTensor],
 ) -> dict[str, Any]:
     """What :func:`show_version` shows, for programs."""
-    row = _Row(store, version, not mark, pinned=version.key in store.pinned(), mark=mark)
+    pinned = store.pinned()
+    row = _Row(store, version, not mark, pinned=version.key in pinned, mark=mark)
+    row.best = version.key in store.survey().bests(pinned)
     files = [
         {
             "rank": reader.identity.rank,

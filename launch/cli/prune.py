@@ -110,7 +110,7 @@ def _to_delete(
             "newest checkpoint stays, with --keep-last 1; --keep-every is 0 or more"
         ) from None
     retired = policy.retired(version.key for version in survey.versions) - pinned
-    retired -= survey.before_overflows
+    retired -= survey.before_overflows | survey.bests(pinned)
     doomed = [version for version in survey.versions if version.key in retired]
     if policy.satisfied(version.key for version in survey.versions):
         doomed += [version for version in survey.superseded if version.key not in pinned]

@@ -14,7 +14,7 @@ from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.files.run_files import make_run_directory
-from ftrain.launch.cli.exported_run import ExportedRun
+from ftrain.launch.cli.exported_run import ExportedRun, best_note, require_best
 from ftrain.launch.common.checkpoints.checkpoint_location import (
     is_address,
     new_place,
@@ -41,6 +41,7 @@ def export_version(
     everything: bool,
     model: str,
     shard_size: str,
+    best: bool = False,
 ) -> dict[str, Any]:
     """Write a version as ``kind`` to ``out``; returns what was done, and ``text`` for people.
 
@@ -52,10 +53,7 @@ def export_version(
         UsageError, StateError: it can't be exported so.
     """
     shard_bytes = parse_size("--shard-size", shard_size)
-    _refuse_address("OUT", out)
-    target = Path(out)
-    if target.exists():  # before a version is looked for in a large directory
-        raise RunDirectoryError(f"{out} exists already: choose a new name, nothing is overwritten")
+    target = _new_target(out)  # before a version is looked for in a large directory
     if everything and kind == "huggingface":
         raise UsageError("--to huggingface exports one model: leave out --all")
     from ftrain.runtime.integrations.interop.whole import whole_version
@@ -64,7 +62,9 @@ def export_version(
         survey = survey_job(store)
         version = store.find(step)
         runs = read_runs(store, survey)
-        older = [v for v in survey.versions if v.key < version.key] if step is None else []
+        about_best = best_note(survey, runs, version, exported=best)
+        version = require_best(survey, runs, version) if best else version
+        older = [v for v in survey.versions if v.key < version.key and step is None and not best]
         passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
         while True:
             try:
@@ -89,6 +89,7 @@ def export_version(
     text += [str(one) for one in survey.marked if one.version.key == version.key]
     text += [note] if note else []
     text += run.notes()
+    text += about_best
     text.append(f"{run.step_text}: {len(tensors)} tensors, {size_text(total)}, written to {out}")
     return {
         "step": version.step,
@@ -100,6 +101,13 @@ def export_version(
         "repaired": repaired,
         "text": text,
     }
+
+
+def _new_target(out: str) -> Path:
+    _refuse_address("OUT", out)
+    if Path(out).exists():
+        raise RunDirectoryError(f"{out} exists already: choose a new name, nothing is overwritten")
+    return Path(out)
 
 
 def _plan(

@@ -22,6 +22,7 @@ Shared by the trainers:
 - ``trainer_work.py``: requests the snapshots around that work.
 - ``trainer_files.py``: undoes what lost steps did to a trainer's own checkpoints.
 - ``kept_checkpoints.py``: finds the checkpoints that a restored trainer remembers.
+- ``best_checkpoint.py``: keeps the best one's step in the bucket, and has it written again.
 - ``own_loops.py``: notices a subclass that trains outside its framework's loop.
 - ``trainer_settings.py``: finds a trainer's settings, for ``runtime/extensions/experiment/``.
 - ``pauses.py``: lets a trainer that has stopped below its limit continue at the next launch.
@@ -33,6 +34,7 @@ Shared by the trainers:
 Single trainers:
 
 - ``huggingface.py``, ``huggingface_state.py``: Hugging Face's ``Trainer``, and its saved state.
+- ``huggingface_best.py``: has all of its ranks end with the best model.
 - ``trl.py``: what the attributes of its subclasses don't show, mostly for TRL.
 - ``lightning.py``, ``lightning_state.py``: Lightning's ``Trainer``, and its saved state.
 - ``lightning_checkpoints.py``: the paths and scores of its checkpoint callbacks.

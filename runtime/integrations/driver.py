@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from functools import partial
 from operator import attrgetter
@@ -35,6 +35,7 @@ from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_s
 from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.integrations import trainer_settings, trainer_work
+from ftrain.runtime.integrations.best_checkpoint import BestStep, EndOfTraining
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
 from ftrain.runtime.integrations.pauses import small_parts
@@ -130,6 +131,7 @@ class StepDriver:
         self.limits: list[Any] = []  # the settings that decide when training ends
         self.attributes: TrainerAttributes | None = None
         self.files = TrainerFiles(environment)
+        self.best = BestStep(environment, in_fleet=self.group is not None)
         self.call = TrainerCall()
         self._first_step = 0  # of this process
         self._lifecycle: StepLifecycle | None = None
@@ -288,6 +290,7 @@ class StepDriver:
         self._rewind = Rewind(run)
         self._load(last=False)
         self.files.saved_place = saved.get("place")
+        self.best.name = saved.get("best", "")
         if not self._experiment.only_restores:
             self.files.rewind(self.lifecycle, saved.get("files", 0), self._experiment.record.number)
         if (ended := saved["ended"]) and not run.finished and self._continues(saved):
@@ -352,6 +355,7 @@ class StepDriver:
             "attributes": self._attribute_state(),
             "files": self.files.count,
             "place": self.files.place(),
+            "best": self.best.name,
             "data": self.position and self.position.state(),
             "dataset": self._dataset,
             "offset": self.position and self.position.offset,
@@ -454,13 +458,15 @@ class StepDriver:
             before_first_step()
             self.saved = None
         self.lifecycle.start()
+        self.best.resumed(self.lifecycle)
 
     def _find_checkpoints(self) -> None:
         state: object = self._state
         if isinstance(state, StateWithFiles) and not self.lifecycle.rollback.replacement.alone:
             self._with_files = state
             has_files = self.group is None or self.group.writes
-            for warning in state.find_checkpoints(self.files.finder() if has_files else None):
+            finder = self.files.finder(self.best.name if self.best.is_kept else "")
+            for warning in state.find_checkpoints(finder if has_files else None):
                 self.lifecycle.warn(warning)
 
     def _use_found_checkpoints(self) -> None:
@@ -681,8 +687,17 @@ class StepDriver:
                 "final": any(self._stop_criteria()),  # the evaluation that follows doesn't count
             }
 
-    def finish(self, *, epoch_done: bool, below_limit: bool = False) -> None:
-        """Training has ended: save the last step, before the framework changes the weights."""
+    def finish(
+        self,
+        *,
+        epoch_done: bool,
+        below_limit: bool = False,
+        complete_best: Callable[[EndOfTraining], None] | None = None,
+    ) -> None:
+        """Training has ended: save the last step, before the framework changes the weights.
+
+        Then all ranks call ``complete_best``, which may write a missing best checkpoint again.
+        """
         lifecycle = self.lifecycle
         self._use_found_checkpoints()
         if self.group is not None:
@@ -712,8 +727,28 @@ class StepDriver:
                 f"the trainer has stopped at step {lifecycle.run.own_step}, below its limit: the "
                 "same command continues the run"
             )
+        if complete_best is not None and self.group is None and not lifecycle.discarding:
+            with self.files.unrecorded():
+                complete_best(EndOfTraining(lifecycle, self.best, self._at_other_steps))
         self._session.close()
         self.files.finish()
+
+    @contextmanager
+    def _at_other_steps(self) -> Iterator[Callable[[], None]]:
+        """Yields a function that gives the framework a state that has just been restored.
+
+        When the block ends, the framework has its present state again.
+        """
+        assert self._state is not None
+        saved = self.saved
+        present = deepcopy(self._state.save())
+
+        def load() -> None:
+            self._load(last=True)
+            self.saved = saved
+
+        yield load
+        self._state.load(present)
 
     def exit(self, *, step_complete: bool, epoch_done: bool) -> None:
         """A hook has called ``sys.exit(0)``: save the newest step, for a later launch to continue.

@@ -25,6 +25,7 @@ from ftrain.runtime.integrations.accelerate import open_prepared, require_suppor
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
 from ftrain.runtime.integrations.exits import may_exit, on_clean_exit
+from ftrain.runtime.integrations.huggingface_best import BestModel
 from ftrain.runtime.integrations.huggingface_groups import join_trainer, require_supported_in_group
 from ftrain.runtime.integrations.huggingface_state import (
     TrainerProgress,
@@ -118,7 +119,7 @@ class HuggingFaceAdapter:
                 patches.wrap(trainer, "_track_num_input_tokens", self._track_tokens)
             patches.wrap(trainer, "_evaluate", driver.evaluate)
             patches.wrap(trainer, "evaluate", self._timed_evaluate)
-            patches.wrap(trainer, "_save_checkpoint", driver.save)
+            patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
             patches.wrap(trainer, "_run_epoch", self._run_epoch)
             patches.wrap(trainer, "_finalize_training", self._finalize_training)
             patches.enter_context(on_clean_exit(self._exit))
@@ -219,6 +220,14 @@ class HuggingFaceAdapter:
         if not self._driver.is_open:
             return call()
         return trainer_work.evaluate(self._driver.lifecycle, call, "trainer.evaluate()")
+
+    def _save_checkpoint(self, save: _Call, /, *arguments: Any, **named: Any) -> Any:
+        driver = self._driver
+        state = self._trainer.state
+        result = driver.save(save, *arguments, **named)
+        if driver.is_open and state.global_step and state.best_global_step == state.global_step:
+            driver.best.saved(driver.lifecycle, f"checkpoint-{state.global_step}")
+        return result
 
     def _call_event(self, call: _Call, *arguments: Any, **named: Any) -> Any:
         return self._trainer.control if self._driver.discarding else call(*arguments, **named)
@@ -487,11 +496,19 @@ class HuggingFaceAdapter:
     def _finalize_training(self, finalize: _Call, trial: Any, samples: int, start: float) -> Any:
         state = self._trainer.state
         below_limit = self._told_to_stop and state.global_step < state.max_steps
-        self._driver.finish(epoch_done=self._epoch_done(), below_limit=below_limit)
+        best = BestModel(self._trainer)
+        selects = self._trainer.args.metric_for_best_model is not None
+        self._driver.finish(
+            epoch_done=self._epoch_done(),
+            below_limit=below_limit,
+            complete_best=best.complete if selects else None,
+        )
         self._patches.close()  # callbacks may save the arguments
         self._progress.correct_total_loss()
         self._own_loop.watch()
-        return finalize(trial, samples, self._progress.start_time(start))
+        with Patches() as patches:
+            best.follow_loading(patches)
+            return finalize(trial, samples, self._progress.start_time(start))
 
 
 class _Batches:

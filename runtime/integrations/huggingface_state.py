@@ -13,7 +13,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
+from ftrain.runtime.integrations.kept_checkpoints import KEEP_BEST_ADVICE, CheckpointFinder
 from ftrain.runtime.state.data.parts import has_state
 
 # The other fields of TrainerState follow from the arguments and the rank.
@@ -102,8 +102,7 @@ class TrainerProgress:
     def find_checkpoints(self, finder: CheckpointFinder | None) -> list[str]:
         """Look for the best checkpoint, and return warnings.  A collective.
 
-        A missing one is forgotten, as in Trainer's own resume.  Its score stays, because early
-        stopping goes by that.  So does its step, by which each save looks for it again.
+        A missing one keeps its path and its score until training ends (``huggingface_best.py``).
         """
         trainer = self._trainer
         args, state = trainer.args, trainer.state
@@ -117,19 +116,19 @@ class TrainerProgress:
         if not selects:
             return []
         found = best and self._find(finder, best)
-        # On disks of their own, other nodes hold only random state, unless the model is sharded.
-        needs_it = args.should_save or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
-        misses = torch.tensor(int(bool(best and needs_it and not found)), device=args.device)
+        self._best = found or best
+        # Rank 0 can send the model to the others, unless that is sharded.
+        is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
+        needs_it = best and (args.process_index == 0 or is_sharded) and not finder.has_copy(best)
+        misses = torch.tensor(int(bool(needs_it and not found)), device=args.device)
         if not trainer.accelerator.reduce(misses, "sum").item():
-            self._best = found or best
             return []
-        self._best = None
         text = f"warning: the best checkpoint {best} is missing, and ftrain's checkpoints don't "
         text += "contain it. "
         if args.load_best_model_at_end:
             text += "Training ends with the last model, unless a later one has a better "
             text += f"{args.metric_for_best_model} than {state.best_metric:g}. "
-        return [f"{text}Keep the trainer's folder on a shared disk"]
+        return [text + KEEP_BEST_ADVICE]
 
     def use_found_checkpoints(self) -> None:
         """Point the state to what :meth:`find_checkpoints` has found."""

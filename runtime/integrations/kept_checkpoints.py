@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePath
 
+KEEP_BEST_ADVICE = "Keep the trainer's folder on a shared disk, or set checkpoint.remote"
+
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFinder:
@@ -25,26 +27,37 @@ class CheckpointFinder:
         directory: the working directory of the process that saved the state.
         run_moved: the run directory is another one than then, so it was moved or copied.
         may_link: whether this process may create hard links.
+        in_bucket: the name of the checkpoint that can be written again when training ends.
     """
 
     directory: str
     run_moved: bool
     may_link: bool
+    in_bucket: str = ""
+
+    def has_copy(self, path: str) -> bool:
+        """Whether the checkpoint ``path`` may be missing until training ends."""
+        return bool(path) and os.path.basename(path) == self.in_bucket
+
+    def moved(self, path: str, before: str, now: str) -> str:
+        """What ``path`` is called, now that the folder ``before`` has become ``now``."""
+        source = self._as_saved(path)
+        if not is_inside(source, self._as_saved(before)):
+            return path
+        return os.path.join(now, PurePath(source).relative_to(self._as_saved(before)))
 
     def find(self, path: str, before: str, now: str) -> str:
-        """Where the checkpoint ``path`` is, or "".  The folder ``before`` has become ``now``."""
+        """Where the checkpoint ``path`` is, or "".  The arguments are those of :meth:`moved`."""
         source = self._as_saved(path)
-        target = path
-        if is_inside(source, self._as_saved(before)):
-            target = os.path.join(now, PurePath(source).relative_to(self._as_saved(before)))
-        if not _exists(source):
-            return target if _exists(target) else ""
+        target = self.moved(path, before, now)
+        if not exists(source):
+            return target if exists(target) else ""
         if "://" in source or "://" in target:
             return source
-        if self.may_link and not _exists(target):
+        if self.may_link and not exists(target):
             _link(source, target)
         # A file of that name may be another run's, unless it has come with the run directory.
-        is_own = _exists(target) and (self.run_moved or _inodes(source) & _inodes(target))
+        is_own = exists(target) and (self.run_moved or _inodes(source) & _inodes(target))
         return target if is_own or os.path.abspath(target) == source else source
 
     def link_all(self, before: str, now: str, wanted: Callable[[str], bool]) -> None:
@@ -68,7 +81,7 @@ def has_other_links(path: str) -> bool:
     return any(one.st_nlink > 1 for one in _files(path))
 
 
-def _exists(path: str) -> bool:
+def exists(path: str) -> bool:
     """Raises for an I/O error, which does not show that the file is gone."""
     if "://" in path:  # only Lightning takes URLs, and it has imported fsspec
         files = sys.modules["fsspec"].core.url_to_fs(path)[0]

@@ -107,7 +107,7 @@ class LightningAdapter:
             patches.wrap(loop, "on_advance_end", self._on_epoch_end)
             patches.wrap(loop, "on_run_start", self._on_run_start)
             patches.wrap(loop, "on_run_end", self._on_run_end)
-            patches.wrap(trainer, "save_checkpoint", driver.save)
+            patches.wrap(trainer, "save_checkpoint", self._save_checkpoint)
             patches.wrap(epoch_loop, "advance", self._advance)
             patches.wrap(epoch_loop.automatic_optimization, "run", self._optimize)
             patches.wrap(epoch_loop.manual_optimization, "run", self._optimize)
@@ -116,6 +116,14 @@ class LightningAdapter:
                 join_trainer(trainer, driver.group, patches, fit_module)
             result = fit(*arguments, **named)
         self._own_loop.returned()
+        return result
+
+    def _save_checkpoint(self, save: _Call, /, *arguments: Any, **named: Any) -> Any:
+        driver = self._driver
+        result = driver.save(save, *arguments, **named)
+        path = str(arguments[0] if arguments else named.get("filepath"))
+        if driver.is_open and self._progress.checkpoints.is_best(path):
+            driver.best.saved(driver.lifecycle, path)
         return result
 
     def _run_trainer(self, run: _Call, model: Any, ckpt_path: Any = None, **named: Any) -> Any:
@@ -253,8 +261,14 @@ class LightningAdapter:
             out_of_epochs = epoch_done and 0 <= trainer.max_epochs <= trainer.current_epoch
             below_limit = self._stops_early() and not out_of_epochs
         self._own_loop.entered()  # also if no batch was left
-        self._driver.finish(epoch_done=epoch_done, below_limit=below_limit)
-        self._progress.checkpoints.replace_lost_best()
+        checkpoints = self._progress.checkpoints
+        self._driver.finish(
+            epoch_done=epoch_done,
+            below_limit=below_limit,
+            complete_best=checkpoints.complete_best if self._driver.best.is_kept else None,
+        )
+        for warning in checkpoints.replace_lost_best():
+            self._driver.lifecycle.warn(warning)
         self._own_loop.watch()
         on_run_end()
 

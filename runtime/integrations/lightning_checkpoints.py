@@ -10,7 +10,13 @@ from typing import Any
 import torch
 
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder, is_inside
+from ftrain.runtime.integrations.best_checkpoint import EndOfTraining
+from ftrain.runtime.integrations.kept_checkpoints import (
+    KEEP_BEST_ADVICE,
+    CheckpointFinder,
+    exists,
+    is_inside,
+)
 
 # ModelCheckpoint's attributes.  Its default folder is numbered anew by each process.
 _FIELDS = (
@@ -30,6 +36,7 @@ class CheckpointCallbacks:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.lost_best: list[str] = []  # the state keys of those whose best file was missing
+        self.lost_scores: dict[str, float] = {}  # by state key: the best score without a file
         self._saved_folders: dict[str, str] = {}
         self._found: dict[str, dict[str, str]] = {}  # by state key and path; "": it is missing
         # Lightning fills in the others' folders when fit() begins.
@@ -75,6 +82,15 @@ class CheckpointCallbacks:
     def _with_paths(self) -> list[Any]:
         return [one for one in self._trainer.checkpoint_callbacks if hasattr(one, "best_k_models")]
 
+    def _selecting(self) -> Any:
+        """The callback whose best checkpoint is kept in the bucket: the first with a monitor."""
+        return next((one for one in self._with_paths() if one.monitor is not None), None)
+
+    def is_best(self, path: str) -> bool:
+        """Whether the checkpoint that is being saved to ``path`` is the best so far."""
+        callback = self._selecting()
+        return callback is not None and str(callback.best_model_path) == path
+
     def protect_other_folders(self, patches: Patches) -> None:
         """Lightning deletes no local file outside a callback's folder, but any URL."""
 
@@ -104,16 +120,27 @@ class CheckpointCallbacks:
     def use_found(self) -> None:
         """Point the callbacks to what :meth:`find` has found."""
         for callback in self._with_paths():
-            had_best = callback.best_model_path
-            _move(callback, self._found.pop(callback.state_key, {}))
-            if had_best and not callback.best_model_path:
-                self.lost_best = sorted({*self.lost_best, callback.state_key})
+            self._move(callback, self._found.pop(callback.state_key, {}))
+
+    def _move(self, callback: Any, places: dict[str, str]) -> None:
+        key = callback.state_key
+        best = callback.best_model_path
+        if callback.monitor is not None and best and places.get(best) == "":
+            score = float(callback.best_model_score)
+            if key not in self.lost_scores or _beats(callback, score, self.lost_scores[key]):
+                self.lost_scores = self.lost_scores | {key: score}
+        _move(callback, places)
+        if best and not callback.best_model_path:
+            self.lost_best = sorted({*self.lost_best, key})
 
     def _places(self, callback: Any, finder: CheckpointFinder) -> dict[str, str]:
         now = str(callback.dirpath)
         before = self._saved_folders.get(callback.state_key, now)
         paths = {*callback.best_k_models, *(getattr(callback, name) for name in _PATHS)}
         places = {path: finder.find(str(path), before, now) for path in paths if path}
+        best = callback.best_model_path
+        if callback is self._selecting() and finder.has_copy(best) and not places[best]:
+            places[best] = finder.moved(best, before, now)
         if self._writes_to_its_paths(callback):
             return places
         return {path: place for path, place in places.items() if place}
@@ -131,13 +158,47 @@ class CheckpointCallbacks:
         packages = {"lightning", "lightning_fabric", "pytorch_lightning"}
         return all(one.__module__.partition(".")[0] in packages for one in writers)
 
-    def replace_lost_best(self) -> None:
-        """Training has ended: save the last model where ``ckpt_path="best"`` would find none."""
+    def complete_best(self, end: EndOfTraining) -> None:
+        """On all ranks: write the best checkpoint again if it is missing, or else forget it."""
         trainer = self._trainer
+        callback = self._selecting()
+        if callback is None or not callback.best_model_path:
+            return
+        path = str(callback.best_model_path)
+        # Rank 0 writes a single file, but each rank its own part of a folder.
+        is_folder = end.on_any_rank(os.path.isdir(path))
+        needs_it = (trainer.is_global_zero or is_folder) and self._writes_to_its_paths(callback)
+        if not end.on_any_rank(needs_it and not exists(path)):
+            return
+        write = partial(trainer.save_checkpoint, path, callback.save_weights_only)
+        if why_not := end.write_again(path, write):
+            end.lifecycle.warn(f"{path} is missing on a host, and {why_not}")
+            self._move(callback, {callback.best_model_path: ""})
+
+    def replace_lost_best(self) -> list[str]:
+        """Training has ended: save the last model where ``ckpt_path="best"`` would find none.
+
+        Returns a warning for each callback whose lost checkpoint would still be its best.
+        """
+        trainer = self._trainer
+        warnings = []
         for callback in self._with_paths():
+            lost = self.lost_scores.get(callback.state_key)
+            score = callback.best_model_score
             if callback.state_key in self.lost_best and not callback.best_model_path:
                 candidates = callback._monitor_candidates(trainer)
                 callback._save_none_monitor_checkpoint(trainer, candidates)
+            if lost is not None and (score is None or _beats(callback, lost, float(score))):
+                instead = "the last model" if score is None else f"with {float(score):g}"
+                warnings.append(
+                    f"warning: the best checkpoint, with a {callback.monitor} of {lost:g}, is "
+                    f"lost: its place is taken by {callback.best_model_path}, {instead}"
+                )
+        return warnings
+
+
+def _beats(callback: Any, score: float, other: float) -> bool:
+    return score < other if callback.mode == "min" else score > other
 
 
 def _move(callback: Any, places: dict[str, str]) -> None:
@@ -167,5 +228,5 @@ def _warning(callback: Any, missing: list[str]) -> str:
     return (
         f"warning: the best checkpoint {best} is missing, and ftrain's checkpoints don't contain "
         f'it. ckpt_path="best" will be the one with the best {callback.monitor} among those that '
-        "remain or follow, or else the last model. Keep the trainer's folder on a shared disk"
+        f"remain or follow, or else the last model. {KEEP_BEST_ADVICE}"
     )

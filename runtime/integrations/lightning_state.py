@@ -44,6 +44,7 @@ class FitProgress:
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks},
             "checkpoints": self.checkpoints.save(),
             "lost_best": self.checkpoints.lost_best,
+            "lost_scores": self.checkpoints.lost_scores,
             "datamodule": datamodule.state_dict() if datamodule is not None else None,
             "hooks": self._from_hooks(),
             "metrics": self._metrics.save(),
@@ -64,6 +65,7 @@ class FitProgress:
                 setattr(total, name, batches * trainer.accumulate_grad_batches // before)
         self.checkpoints.load(saved["checkpoints"], saved["callbacks"])
         self.checkpoints.lost_best = saved.get("lost_best", [])
+        self.checkpoints.lost_scores = saved.get("lost_scores", {})
         for callback in trainer.callbacks:
             state = saved["callbacks"].get(callback.state_key)
             if state and callback not in trainer.checkpoint_callbacks:

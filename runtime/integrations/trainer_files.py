@@ -46,7 +46,7 @@ from ftrain.runtime.step.lifecycle import StepLifecycle
 
 _Call = Callable[..., Any]
 _Stamp = frozenset[int] | None  # the modification times of a path's files; None: it doesn't exist
-_LAST_FILE = "trainer_state.json"  # that Trainer writes to a checkpoint
+LAST_FILE = "trainer_state.json"  # that Trainer writes to a checkpoint
 # Among the arguments of ModelCheckpoint's methods.
 _PATH_POSITIONS = {"_save_checkpoint": 1, "_remove_checkpoint": 1, "_link_checkpoint": 2}
 
@@ -277,13 +277,13 @@ class TrainerFiles:
             "folders": list(map(_absolute, self._folders())) if self._folders else [],
         }
 
-    def finder(self) -> CheckpointFinder:
+    def finder(self, in_bucket: str = "") -> CheckpointFinder:
         """Finds the checkpoints that the restored state names."""
         now = self.place()
         saved = self.saved_place or now
         is_followed = self._folders is not None and is_on(TRAINER_FILES)
         may_link = is_followed and self._environment.local_rank == 0
-        return CheckpointFinder(saved["directory"], saved["run"] != now["run"], may_link)
+        return CheckpointFinder(saved["directory"], saved["run"] != now["run"], may_link, in_bucket)
 
     def _own_folders(self) -> list[str]:
         """The trainer's folders, and the restored state's unless the run may be a copy."""
@@ -322,7 +322,7 @@ class TrainerFiles:
             paths = {*map(str, folder.glob("checkpoint-*") if rotates else ()), str(target)}
             paths.add(str(folder / "last-checkpoint"))  # ms-swift's link to the target
             # Other ranks may have created it already.
-            new = set() if (target / _LAST_FILE).exists() else {str(target)}
+            new = set() if (target / LAST_FILE).exists() else {str(target)}
             with self._changing(sorted(paths - new), str(target), new=new):
                 return call(*arguments, **named)
 
@@ -364,6 +364,18 @@ class TrainerFiles:
                     f"continues, so it was moved to {target}. To continue from it instead, pass it "
                     "to the trainer and launch with a new --run-dir"
                 )
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """No restore undoes what the trainer writes in the block, which belongs to no step."""
+        opened = self._open
+        count = self.count
+        self._open = None
+        try:
+            yield
+        finally:
+            self._open = opened
+            self.count = count
 
     def finish(self) -> None:
         """Training has ended, and its last step is saved."""
@@ -458,7 +470,7 @@ def _is_new_checkpoint(change: _Change, before: _Stamp) -> bool:
     if not now or now <= (before or frozenset()) or os.path.islink(change.path):
         return False
     if os.path.isdir(change.path) and not change.done:  # a single file is written atomically
-        return os.path.exists(os.path.join(change.path, _LAST_FILE))
+        return os.path.exists(os.path.join(change.path, LAST_FILE))
     return True
 
 

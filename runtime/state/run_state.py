@@ -22,6 +22,7 @@ from typing import Any
 
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.formats.codec import Named, decode_tree
+from ftrain.checkpoint.formats.manifest import BEST_KEY
 from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
@@ -80,6 +81,7 @@ class RunState:
         updates: the steps with an optimizer update; None if an old checkpoint lacks that count.
         ended: whether the loop has run to its end, which a limit, the data or a trainer may set.
         start: the progress that the script had made before its Session.  Only a new run uses it.
+        best_step: where the trainer has saved its best checkpoint, if the job keeps that step.
         left: how the script leaves its loop at this boundary (``step/loop_marks.py``).
         unsaved_optimizer: a phrase that names the first unregistered optimizer that has stepped.
         unsaved_names: the names of values that carry over between steps, but are in no snapshot.
@@ -115,6 +117,7 @@ class RunState:
         self.updates: int | None = 0
         self.ended = False
         self.start: Start | None = None
+        self.best_step: int | None = None
         self.left: dict[str, Any] | None = None
         self.restored_left: dict[str, Any] | None = None
         self._shown_step: int | None = None
@@ -297,6 +300,8 @@ class RunState:
         overflow_streak = self.overflows()
         if overflow_streak:
             small[overflows.STATE_KEY] = overflow_streak
+        if self.best_step is not None:
+            small[BEST_KEY] = self.best_step
         kept = KEPT.state()
         if kept:
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
@@ -396,6 +401,7 @@ class RunState:
         if not self.dataset.load(small, report):
             self.epoch_random = None
         self.restored_left = small.get("left")
+        self.best_step = small.get(BEST_KEY)
         self.long_work.load(small.get("long_work", {}))
         self.restored_spikes = small.get("spikes", {})
         self.restored_overflows = small.get(overflows.STATE_KEY, {})

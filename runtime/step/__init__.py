@@ -20,6 +20,7 @@ The lifecycle and its parts:
 One generation:
 
 - ``generation.py``: the restore plan, backend, telemetry page, heartbeat and step records.
+- ``awaited_checkpoint.py``: has one particular snapshot written as a checkpoint.
 - ``backends/``: saving to the snapshot manager, or to files.
 - ``restore/``: restoring.
 - ``rollback/``: returning to an earlier step in the same process.

@@ -13,7 +13,7 @@ from typing import Any
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import StateError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
-from ftrain.comms.protocol.messages import RestorePlan
+from ftrain.comms.protocol.messages import RestorePlan, VersionId
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.base.process_group import group_store
@@ -23,8 +23,10 @@ from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.loading.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
+from ftrain.runtime.step.awaited_checkpoint import AwaitedCheckpoint
 from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend, open_backend
 from ftrain.runtime.step.backends.standalone import StandaloneBackend, Writing
+from ftrain.runtime.step.monitor.allow_idle import allow_idle
 from ftrain.runtime.step.monitor.heartbeat import Heartbeat, telemetry_page
 from ftrain.runtime.step.monitor.labels import labelled
 from ftrain.runtime.step.monitor.late_records import FLUSH_TIMEOUT_S
@@ -54,6 +56,8 @@ class Generation:
         self.follows_plan = False  # the run's newest state was restored
         self.page = telemetry_page(environment, total_steps)
         self.polls: list[Callable[[], None]] = []  # called in the heartbeat's thread
+        self.awaited = AwaitedCheckpoint(self.page, environment.config.checkpoint.stall_timeout_s)
+        self._on_unsaved: Callable[[], None] | None = None  # if the next snapshot is to be awaited
         self._heartbeat: Heartbeat | None = None
 
     def open(self, writing: Writing) -> None:
@@ -157,12 +161,19 @@ class Generation:
         """Offer a step boundary to the backend; returns whether the backend saves it."""
         global _unsaved
         content = boundary.step, boundary.tensors, boundary.small, boundary.collectives
+        if last and 0 <= self.awaited.step < boundary.step:
+            with self._in_writing(), allow_idle():
+                if not self.awaited.wait():
+                    return False
         if self.lapsed or self.page[Word.WRITE_STEP]:
             self.write_if_asked(boundary, last=last)
         if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
             self.page[Word.KEPT_STEP] = boundary.step
             self.records.before_snapshot(boundary.step)
         _unsaved = self.backend.unsaved
+        if (on_unsaved := self._on_unsaved) is not None:
+            self._on_unsaved = None
+            self.checkpoint_exactly(boundary.step, on_unsaved)
         return kept
 
     @property
@@ -192,6 +203,28 @@ class Generation:
         self.backend.save()
         self.backend.request_snapshot()  # a failure may come before the checkpoint's own
         self.page[Word.SAVE_STEP] = step + 1
+
+    def checkpoint_next_exactly(self, on_unsaved: Callable[[], None]) -> None:
+        """As :meth:`checkpoint_exactly`, for the boundary that follows the current update."""
+        self.awaited.drop()
+        self._on_unsaved = on_unsaved
+        self.backend.require_next()
+
+    def checkpoint_exactly(self, step: int, on_unsaved: Callable[[], None]) -> None:
+        """On all ranks: have the newest snapshot checkpointed, before any later one is taken.
+
+        ``on_unsaved`` is called, now or at a later boundary, if that is not of boundary ``step``
+        or gets no checkpoint.
+        """
+        backend = self.backend
+        restored = self.plan.version if self.plan is not None else None
+        is_restored = restored is not None and restored.step == step == self.page[Word.BEGAN_STEP]
+        if self.page[Word.KEPT_STEP] != step and not is_restored:
+            on_unsaved()
+        elif isinstance(backend, SnapshotBackend):
+            snapshot = restored if restored and is_restored else VersionId(backend.epoch, step)
+            self.awaited.ask(snapshot, on_unsaved)
+            backend.pacer.is_held = self.awaited.is_open
 
     def checkpoint_snapshot(self) -> None:
         """Ask for a checkpoint of the newest snapshot itself, because no other may follow."""

@@ -1,4 +1,4 @@
-"""The messages of a checkpoint that is requested from outside the script."""
+"""The messages of a checkpoint that is requested from outside the script, or awaited in it."""
 
 from __future__ import annotations
 
@@ -34,4 +34,12 @@ class SaveOrder:
     step: int  # or a later one
 
 
-wire.register(SaveRequest, SaveAnswer, SaveOrder)
+@dataclass(frozen=True, slots=True)
+class AwaitedAnswer:
+    """Tells an agent whether the snapshot that its ranks await a checkpoint of has got one."""
+
+    step: int
+    saved: bool
+
+
+wire.register(SaveRequest, SaveAnswer, SaveOrder, AwaitedAnswer)

@@ -46,6 +46,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreVersions,
 )
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError, StateError
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.monitoring.events import EventLog
@@ -203,18 +204,19 @@ class RemoteCopies:
         await _ask(self._client, request, StoreDone)
 
     async def _copy_newest(self) -> None:
-        versions = await off_loop(self._durable.versions)
+        survey = await off_loop(self._durable.survey)
+        versions = survey.versions
         if not versions or versions[0].key == self._copied:
             if (await off_loop(self._durable.marks)).marks:
                 await self._begin_fences()  # they may be about copies
             if versions:
-                await self._copy_pinned(versions)
+                await self._copy_pinned(survey)
             return
         version = versions[0]
-        self.active = frozenset({version.key})
+        self.active = frozenset({version.key}) | survey.bests(())
         try:
             await self._begin_fences()
-            await self._copy_pinned(versions, only_newer=True)
+            await self._copy_pinned(survey, only_newer=True)
             began_s = time.monotonic()
             node_bytes = await self._copy(version)
         finally:
@@ -231,13 +233,13 @@ class RemoteCopies:
                 "behind_s": round(time.time() - version.manifest.written_s, 3),
             }
         )
-        if await self._copy_pinned(versions):
+        if await self._copy_pinned(survey):
             await self._sweep()
 
     async def _copy_pinned(
-        self, versions: Sequence[DurableVersion], *, only_newer: bool = False
+        self, survey: Survey[DurableVersion], *, only_newer: bool = False
     ) -> bool:
-        """Copy the pins, and the pinned ones of the older ``versions``; whether the pins are there.
+        """Copy the pins, and the older pinned or best checkpoints; whether the pins are there.
 
         ``only_newer``: only those that take the store's run further.  They go before the newest
         checkpoint, which counts on an earlier trainer's.  Older runs must not delay that one.
@@ -245,12 +247,13 @@ class RemoteCopies:
         has_pins = False
         try:
             pinned = await off_loop(self._durable.pinned)
+            pinned |= survey.bests(pinned)
             if pinned == self._pinned or (only_newer and not pinned):
                 return True
             request = StorePins(str(self._durable.directory), upload=True)
             await _ask(self._client, request, StoreDone)
             has_pins = True
-            wanted = [one for one in reversed(versions[1:]) if one.key in pinned]
+            wanted = [one for one in reversed(survey.versions[1:]) if one.key in pinned]
             is_complete = await self._copy_missing(wanted, only_newer=only_newer)
             self._pinned = pinned if is_complete and not only_newer else None
         except FtrainError as error:

@@ -17,6 +17,7 @@ Starting and saving:
 - ``checkpoint_rate.py``: lengthens it while failures are rare.
 - ``requested_saves.py``: serves ``ftrain save``, and other requests from outside the script.
 - ``save_requests.py``: asks for the script's checkpoints.
+- ``awaited_checkpoints.py``: does so for one particular snapshot, and answers the ranks.
 - ``uploads.py``: copies checkpoints to the object store.
 - ``direct_uploads.py``: sends checkpoints from memory straight to the object store instead.
 - ``write_checks.py``: keeps such a job from training if the store denies a host's writes.

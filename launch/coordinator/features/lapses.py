@@ -205,6 +205,8 @@ class JobLapses(JobFeature):
         if hard.memory is MemoryLevel.CHECKPOINTS:
             snapshot = 0
         parity = max(report.protection.parity_steps for report in reports)
+        # The ranks take no snapshot until the awaited one is checkpointed, or that has failed.
+        is_held = self._machine.awaited_snapshot is not None
         began = min(report.phases.began_step for report in reports)
         committed = (r.committed for r in reports)
         # A generation may have failed before its newest snapshot was seen here.
@@ -226,14 +228,14 @@ class JobLapses(JobFeature):
             Tier.SNAPSHOT: Copies(
                 newest=_oldest(v if v and v.epoch == hard.epoch else restored for v in committed),
                 start=began,
-                every_steps=snapshot and max(snapshot, update),
+                every_steps=0 if is_held else snapshot and max(snapshot, update),
                 takes_s=takes_s[Tier.SNAPSHOT],
                 repair_timeout_steps=snapshot + 2 * update,
             ),
             Tier.PARITY: Copies(
                 newest=_oldest(protected),
                 start=began,
-                every_steps=parity and max(parity, update),
+                every_steps=0 if is_held else parity and max(parity, update),
                 takes_s=takes_s[Tier.PARITY],
                 repair_timeout_steps=parity + 2 * update,
             ),

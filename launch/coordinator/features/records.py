@@ -99,9 +99,9 @@ class RunRecords(JobFeature):
         if job.state.observed.current.copied is None and not self._has_downloaded(formation):
             text = (
                 f"ftrain: {self._client.name} gets the run's checkpoints"
-                " and records. Logs, events, caches and the script's own files stay behind,"
-                " including TensorBoard's files, the final model and a trainer's checkpoints. So a"
-                " trainer on new machines can't load a best checkpoint from earlier ones"
+                " and records, and a trainer's best step. Logs, events, caches and the script's own"
+                " files stay behind, including TensorBoard's files, the final model and a trainer's"
+                " checkpoints"
             )
             job.log.announce(Notice("info", text, {}))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftrain.comms.protocol.messages import Notice, VersionId
+from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.run_files.events import Event, SaveEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 
@@ -33,13 +33,8 @@ class SaveRequests(JobFeature):
         return saved is not None and saved.step >= _step_of(event)
 
     def on_notice(self, event: Event, node: int) -> None:
-        """Take the script's request."""
-        if not isinstance(event, SaveEvent):
-            return
-        if generation := event.data.epoch:
-            snapshot = VersionId(generation, _step_of(event))
-            self._job.input(self._job.machine.keep_snapshot, snapshot)
-        else:
+        """Take the script's request, unless it names a snapshot."""
+        if isinstance(event, SaveEvent) and not event.data.epoch:
             self.request(_step_of(event))
 
     def after_batch(self) -> None:

@@ -1,6 +1,7 @@
 """The features of every job's coordinator.  A new feature is a module, and a line in this list."""
 
 from ftrain.launch.coordinator.features.audits import Audits
+from ftrain.launch.coordinator.features.awaited_checkpoints import AwaitedCheckpoints
 from ftrain.launch.coordinator.features.bad_hosts import JobBadHosts
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.launch.coordinator.features.bucket_outage import BucketOutage
@@ -55,6 +56,7 @@ FEATURES: tuple[type[JobFeature], ...] = (
     JobRates,
     LostDirectories,
     SaveRequests,
+    AwaitedCheckpoints,
     # A rewind's checkpoints are pinned before an upload hears of a new one.
     Publishing,
     RewindCheckpoints,

@@ -166,7 +166,7 @@ class CheckpointCommit:
         self.round: FlushRound | None = None  # the first phase
         self.publishing: Publish | None = None  # the second phase
         self.request = CheckpointRequest()
-        self.awaited: VersionId | None = None  # the ranks take no step until it is checkpointed
+        self.awaited: VersionId | None = None  # no snapshot follows until it is checkpointed
         self.full_copies = False  # every node writes all of the replicated state
         self.error = ""  # why the last failed attempt failed
         self.timeout_ticks = timeout_ticks  # without progress

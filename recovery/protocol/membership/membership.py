@@ -308,6 +308,11 @@ class Membership:
         commit = self._checkpoints.commit
         return "" if commit.request.waits or commit.request.written else commit.error
 
+    @property
+    def awaited_snapshot(self) -> VersionId | None:
+        """The snapshot of :meth:`keep_snapshot`, until it is checkpointed or given up."""
+        return self._commit.awaited
+
     def absence(self, node: int) -> str:
         """Why a node does not count as present, such as "was lost: …"; "" if it is present."""
         return self._nodes.roster.absence(node)
@@ -326,9 +331,11 @@ class Membership:
 
     def ready(self) -> Ready[MembershipHard]:
         """What has to be done now."""
-        # In a pause, a checkpoint is written while a stop's ranks still exit, or ranks stall.
+        # In a pause, a checkpoint is written while a stop's ranks still exit, stall or await it.
         saves = self._phase is Phase.PAUSING and (
-            self._last_save.saves_during_exits or self._overdue.saves_during_pause
+            self._last_save.saves_during_exits
+            or self._overdue.saves_during_pause
+            or self._pauses.saves_awaited
         )
         messages = self._director.due(Phase.SAVING if saves else self._phase, self.reason)
         if self.hard.quarantine is not self._nodes.quarantine.state:

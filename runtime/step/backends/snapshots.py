@@ -66,6 +66,7 @@ class Backend(Protocol):
     ) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
     def request_snapshot(self, *, parity: bool = False) -> None: ...
+    def require_next(self) -> None: ...
     def is_due(self, step: int) -> bool: ...
     def capture(
         self,
@@ -142,6 +143,7 @@ class SnapshotBackend:
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
         self._finite: FiniteCheck | None = None
         self._wants_parity = False  # for the next snapshot
+        self._is_required = False  # no later snapshot can stand in for the next one
         self._written_step, self._write_failed = -1, False  # by write_file()
         try:
             self._client = SnapshotClient(
@@ -292,6 +294,11 @@ class SnapshotBackend:
         self.pacer.requested = True
         self._wants_parity |= parity
 
+    def require_next(self) -> None:
+        """On all ranks: the next boundary after an update is saved, even if that takes a wait."""
+        self.request_snapshot(parity=True)
+        self._is_required = True
+
     def is_due(self, step: int) -> bool:
         """Whether :meth:`capture` would take boundary ``step``.  If not, it need not be called."""
         self._decided = step, self._decide(step)
@@ -334,7 +341,10 @@ class SnapshotBackend:
             self._client.parity_wanted = step
         if (self._wants_parity and self._client.lean) or (awaited and self._client.has_two_slots):
             wait_s = _LAST_S_MAX
+        if self._is_required:
+            wait_s = _LAST_S_MAX
         self._wants_parity = False
+        self._is_required = False
         version = VersionId(self.epoch, step)
         self.snapshots += 1
         self.quiet = self._was_idle = False

@@ -256,6 +256,9 @@ class StandaloneBackend:
         # Whether this rank wants a checkpoint regardless of the interval.
         self._save_asked = False
 
+        # Whether all ranks want one at the very next boundary.
+        self._is_required = False
+
         # When the ranks vote, and a vote whose result is still on its way from the GPU.
         self._looks = Looks(self._config.every_s / 4)
         self._open_vote: Callable[[], list[int]] | None = None
@@ -552,6 +555,10 @@ class StandaloneBackend:
         """Request a checkpoint at one of the next boundaries."""
         self._save_asked = True
 
+    def require_next(self) -> None:
+        """On all ranks: write a checkpoint at the very next boundary, which needs no vote."""
+        self._is_required = True
+
     def is_due(self, step: int) -> bool:
         """Whether a checkpoint is due at boundary ``step``.  The ranks may vote to decide that.
 
@@ -569,7 +576,10 @@ class StandaloneBackend:
         """
         previous = min(self._previous_step, step - 1)
         self._previous_step = step
-        return self._vote(step) or crossed(self._config.durable_every_steps, previous, step)
+        is_required = self._is_required
+        self._is_required = False
+        is_voted = self._vote(step)
+        return is_voted or is_required or crossed(self._config.durable_every_steps, previous, step)
 
     def _vote(self, step: int) -> bool:
         """Hold a vote if one is due, and return True if its result is to save or to stop.

@@ -24,6 +24,7 @@ class Pacer:
         self.schedule: Schedule | None = None  # in force; it changes only between optimizer updates
         self.next_is_due = True  # every update gets a snapshot
         self.requested = False  # the next update gets a snapshot
+        self.is_held: Callable[[], bool] | None = None  # while true, only a last snapshot is due
         self.timetable = Timetable()
         self.parity_wait_s = 0.0  # in all
         self._config, self._checkpoints = config.snapshot, config.checkpoint
@@ -67,6 +68,12 @@ class Pacer:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
         forced = last or self.requested
         self.requested = False
+        if self.is_held is not None and not last:
+            if self.is_held():
+                self.start_at(step)
+                self._lag_unchecked = False
+                return False
+            self.is_held = None
         if may_wait := self.may_wait:
             self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
         is_quiet = step in self._quiet_steps and not (may_wait and self.client.lean)

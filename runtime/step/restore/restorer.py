@@ -86,6 +86,16 @@ def restore(
     return small
 
 
+def restore_objects(state: TrainingState, restoration: Restoration) -> None:
+    """Load another step of the same run into the registered objects, without the other ranks."""
+    small = restoration.small(state.rank, state.device)
+    try:
+        with collector_paused():
+            _load(state, restoration, small, state.topology(), "")
+    finally:
+        state.restores_same_model = False
+
+
 def _load(
     state: TrainingState, restoration: Restoration, small: dict[str, Any], topology: str, lost: str
 ) -> dict[str, Any]:

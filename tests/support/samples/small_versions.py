@@ -39,6 +39,7 @@ def save(
     rows: int = 400,
     left_out: str = "",
     experiment: bytes = b"",
+    best_step: int | None = None,
 ) -> DurableVersion:
     """Publish the version of a step; rank 0 alone writes its part of ``left_out``.
 
@@ -49,6 +50,7 @@ def save(
     layout = encode_tree({})
     state = {"layout": layout, "buffers": buffers, "groups": {}, "numbers": {}, "objects": {}}
     small = {"state": state} | ({"experiment": experiment} if experiment else {})
+    small |= {} if best_step is None else {"best_step": best_step}
     store.begin_fence(fence, "run", None)
     for rank in range(world_size):
         parts: dict[str, torch.Tensor] = {}

@@ -132,10 +132,25 @@ class Checkpoints:
 
     def keep_snapshot(self, phase: Phase, version: VersionId) -> bool:
         """Checkpoint this very snapshot, which the ranks wait for before they replace it."""
-        if phase not in (Phase.RECOVERING, Phase.STARTING, Phase.RUNNING):
+        may_delay_pause = phase is Phase.PAUSING and self._journal.hard.stop_step < 0
+        if not (may_delay_pause or phase in (Phase.RECOVERING, Phase.STARTING, Phase.RUNNING)):
             return False
         self.commit.awaited = version
         return self._serve_awaited(phase)
+
+    def delays_pause(self, step: int) -> bool:
+        """Write the awaited checkpoint, if the ranks' snapshot of ``step`` would replace its own.
+
+        Returns whether that is under way.  It goes before any other, and gets one attempt.
+        """
+        commit = self.commit
+        awaited = commit.awaited
+        if awaited is None or awaited.step >= step:
+            return False
+        if not self.publishing and (commit.round is None or commit.round.target != awaited):
+            self.aim_at(awaited)
+        self.follow(Phase.PAUSING)
+        return commit.awaited is not None
 
     def interval_over(self, phase: Phase, age_s_max: float = 0.0) -> bool:
         """A timed checkpoint is due.  One under way counts, and a recovery only delays it.
@@ -292,6 +307,8 @@ class Checkpoints:
         """Close the attempt that has failed, and begin another if the ranks still train."""
         failed = self.commit.round
         self.back_off()
+        if phase is Phase.PAUSING:
+            self.commit.awaited = None
         training = phase is Phase.RUNNING and not (self._nodes.any_done() or self._final.early)
         if again := self.commit.retry(training=training):
             self._aim_ahead(*again)

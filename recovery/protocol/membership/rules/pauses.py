@@ -41,6 +41,8 @@ class Pauses:
         self._in_place = in_place
         self._checkpoints = checkpoints
         self._last_save = last_save
+        # The ranks hold, and an awaited checkpoint is written before they get their step.
+        self.saves_awaited = False
 
     def tick(self, phase: Phase) -> None:
         """One unit of logical time has passed."""
@@ -50,6 +52,7 @@ class Pauses:
     def entered(self) -> None:
         """The phase has changed, so the next pause gets its whole time."""
         self._clock.paused_ticks = 0
+        self.saves_awaited = False
 
     def call_off(self) -> Enter | None:
         """Drop a swap whose ranks have come to the end of the script before they could pause."""
@@ -115,9 +118,13 @@ class Pauses:
         """Once all ranks hold, choose a boundary that none of them has passed."""
         hard = self._journal.hard
         reports = self._nodes.member_reports()
+        self.saves_awaited = False
         if not all(report.pausing or report.state is NodeState.DONE for report in reports):
             return None
         step = max(boundary for r in reports for boundary in (r.step_max, *r.boundaries))
+        self.saves_awaited = self._checkpoints.delays_pause(step)
+        if self.saves_awaited:
+            return None
         # A swap that would lose only one step does not wait, since a long evaluation may come next.
         newest = self._nodes.committed.newest
         recent = newest is not None and newest.epoch == hard.epoch and newest.step >= step - 1
