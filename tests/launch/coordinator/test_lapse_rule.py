@@ -51,6 +51,7 @@ class Job:
         self.uploads.retry.side_effect = lambda: self.copied_s.update(upload=-90)
         self.summary.enter_launch("a", 0).memory[0] = MemoryData(0, 3 << 20, 3, 1)
         self.phase = Phase.RUNNING
+        self.awaited_snapshot = None
         self.hard = SimpleNamespace(epoch=1, snapshots=True, formation=None, memory=FULL)
         self.new_coordinator()
 
