@@ -169,6 +169,8 @@ class PrefixOwnership:
     def _refusal(self, record: OwnerRecord | None) -> ObjectStoreError:
         name = self._place.name
         if record is None or self._token not in record.former:
+            # If the store denies writes, that is why, and this raises its error.
+            self._place.put(CLOCK_NAME, b"%d\n" % time.time_ns())
             return ObjectStoreError(
                 f"this job does not own {name} now: check that it may write {OWNER_NAME} there,"
                 " and that no other job has the same checkpoint.remote"

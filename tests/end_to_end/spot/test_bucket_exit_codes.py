@@ -53,6 +53,8 @@ def test_a_key_that_can_not_write_evaluates_but_does_not_train(spot):
     longer = spot.host_with_key("reader", 0)
     require_refused(longer, "this host")
     assert spot.require_plain_weights() == 6
+    for host in (refused, finished, longer):
+        assert "does not own" not in host.shown
 
 
 def test_a_job_with_copies_keeps_its_exit_code(spot):
@@ -61,6 +63,7 @@ def test_a_job_with_copies_keeps_its_exit_code(spot):
     host = spot.host_with_key("reader", 0)
     assert host.wait() == 0
     assert "nothing is uploaded until the store takes writes" in host.shown
+    assert "does not own" not in host.shown
 
 
 @pytest.mark.parametrize("denied", [0, 1])
