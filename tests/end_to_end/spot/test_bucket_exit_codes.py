@@ -156,8 +156,21 @@ def test_several_hosts_fail_if_their_last_step_is_denied(spot):
     spot.read_only.add("revoked")
     for host in hosts:
         assert host.wait() == 1
-        assert f"the newest checkpoint is step {saved}" in last_line(host)
+        assert f"the next launch uses the checkpoint of step {saved}" in last_line(host)
         assert "AccessDenied" in last_line(host)
+
+
+def test_several_hosts_that_have_finished_wait_for_the_bucket(spot):
+    spot.env["STEPS"] = "60"
+    spot.job("--nnodes=2", "spot=other")
+    hosts = [spot.host(node, lapses=("checkpoint",)) for node in (0, 1)]
+    spot.train(hosts[0])
+    spot.is_down = True
+    wait_for(lambda: "the newest state is only in memory" in hosts[0].shown, 600)
+    spot.is_down = False
+    assert [host.wait() for host in hosts] == [0, 0]
+    assert spot.require_plain_weights() == 60
+    assert spot.store.ownership.read().state == "released"
 
 
 def test_a_stop_during_an_outage_names_the_step_that_the_hosts_know_of(spot):

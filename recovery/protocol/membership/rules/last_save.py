@@ -115,7 +115,12 @@ class LastSave:
                 self._checkpoints.aim_at(target)
             return None
         restore = hard.formation.restore
-        if final.end_needs_handover(restore, nodes.members, step, nodes.reached_step):
+        # A handover waits for a bucket that fails, since there is no disk to fall back on.
+        upload_failed = hard.bucket is not None and any(
+            report.write_failed for report in nodes.member_reports()
+        )
+        lacks_files = final.end_needs_handover(restore, nodes.members, step, nodes.reached_step)
+        if upload_failed or lacks_files:
             return GiveUp(0, _DONE, Event.BROKEN)
         return End(EXIT_FAILED, saving.unsaved_end(step, hard.complete, commit.error))
 
