@@ -56,7 +56,7 @@ class BestStep:
         run.best_step = run.step + lifecycle.updated
         on_unsaved = partial(_warn_unsaved, lifecycle, run.best_step)
         if lifecycle.updated:
-            lifecycle.generation.checkpoint_next_exactly(on_unsaved)
+            lifecycle.generation.checkpoint_next_exactly(run.best_step, on_unsaved)
         else:  # the weights are still those of the previous boundary
             lifecycle.generation.checkpoint_exactly(run.step, on_unsaved)
 

@@ -57,7 +57,7 @@ class Generation:
         self.page = telemetry_page(environment, total_steps)
         self.polls: list[Callable[[], None]] = []  # called in the heartbeat's thread
         self.awaited = AwaitedCheckpoint(self.page, environment.config.checkpoint.stall_timeout_s)
-        self._on_unsaved: Callable[[], None] | None = None  # if the next snapshot is to be awaited
+        self._after_snapshot: Callable[[], None] | None = None  # called once
         self._heartbeat: Heartbeat | None = None
 
     def open(self, writing: Writing) -> None:
@@ -171,9 +171,9 @@ class Generation:
             self.page[Word.KEPT_STEP] = boundary.step
             self.records.before_snapshot(boundary.step)
         _unsaved = self.backend.unsaved
-        if (on_unsaved := self._on_unsaved) is not None:
-            self._on_unsaved = None
-            self.checkpoint_exactly(boundary.step, on_unsaved)
+        if (call := self._after_snapshot) is not None:
+            self._after_snapshot = None
+            call()
         return kept
 
     @property
@@ -204,10 +204,10 @@ class Generation:
         self.backend.request_snapshot()  # a failure may come before the checkpoint's own
         self.page[Word.SAVE_STEP] = step + 1
 
-    def checkpoint_next_exactly(self, on_unsaved: Callable[[], None]) -> None:
-        """As :meth:`checkpoint_exactly`, for the boundary that follows the current update."""
+    def checkpoint_next_exactly(self, step: int, on_unsaved: Callable[[], None]) -> None:
+        """As :meth:`checkpoint_exactly`, for the boundary ``step`` after the current update."""
         self.awaited.drop()
-        self._on_unsaved = on_unsaved
+        self._after_snapshot = functools.partial(self.checkpoint_exactly, step, on_unsaved)
         self.backend.require_next()
 
     def checkpoint_exactly(self, step: int, on_unsaved: Callable[[], None]) -> None:
