@@ -33,7 +33,7 @@ class ExportedRun:
         """The run and its own step."""
         return step_text(self.version, self.record)
 
-    def notes(self) -> list[str]:
+    def notes(self, *, wants_end: bool = True) -> list[str]:
         """Lines for a user who may expect the final weights of the only run."""
         lines = [self.runs.problem] if self.runs.problem else []
         others = self._others()
@@ -45,7 +45,7 @@ class ExportedRun:
             return lines
         if not now.ended:
             lines.append(f"{now.name} is {_state_text(now)}")
-        elif now.last_step > self.version.step:
+        elif wants_end and now.last_step > self.version.step:
             lines.append(f"{now.name} has finished later, at step {now.last_step - now.offset}")
         return lines
 

@@ -88,7 +88,7 @@ def export_version(
     text += [f"{text}: taken from another copy" for text in repaired]
     text += [str(one) for one in survey.marked if one.version.key == version.key]
     text += [note] if note else []
-    text += run.notes()
+    text += run.notes(wants_end=not best)
     text += about_best
     text.append(f"{run.step_text}: {len(tensors)} tensors, {size_text(total)}, written to {out}")
     return {

@@ -73,6 +73,8 @@ class BucketStatus:
     age_s: float | None  # of that checkpoint
     finished: bool | None  # the newest run or trainer; None: not recorded
     trainers: tuple[TrainerStatus, ...]  # also a single one
+    best_step: int | None  # the trainer's, as stored; None: the newest checkpoint names none
+    has_best: bool  # whether that step has its checkpoint
     problems: tuple[str, ...]  # damage, and newer checkpoints that are not resumed
 
 
@@ -129,6 +131,8 @@ def _read(store: RemoteStore) -> tuple[BucketStatus, SavedRuns] | None:
         age_s=max(0.0, time.time() - newest.manifest.written_s) if newest else None,
         finished=runs.records[-1].ended if runs.records else None,
         trainers=tuple(map(trainer_status, records)),
+        best_step=newest.best_step if newest else None,
+        has_best=newest is not None and survey.best_of(newest) is not None,
         problems=(*survey.problems, *map(str, survey.passed_over), *filter(None, [runs.problem])),
     )
     return status, runs
@@ -155,6 +159,11 @@ def _text(status: BucketStatus, runs: SavedRuns) -> str:
         newest = runs.versions[0]
         step = step_text(newest, runs.holder(newest))
         lines.append(f"newest checkpoint: {step}, {age_text(status.age_s)} old")
+        if status.best_step is not None:
+            holder = runs.holder(newest)
+            best = status.best_step - (holder.offset if holder else 0)
+            kept = "in the bucket" if status.has_best else "not in the bucket"
+            lines.append(f"best model: step {best}, {kept}")
         if not runs.records:
             lines.append("whether the run has finished is not recorded")
     return "\n".join((*lines, *trainer_lines(status.trainers), *status.problems))

@@ -73,7 +73,7 @@ def plan_scenarios(config: FtrainConfig, backend: str) -> list[Scenario]:
         scenarios.append(replace(scenario, end=end, fault=None if scenario.skipped else fault))
     untested = {
         "GPUs": "torch sees no GPU" * (backend != "nccl"),
-        "object store": "checkpoint.remote is not written to" * bool(config.checkpoint.remote),
+        "object store": "the test job uploads no checkpoint" * bool(config.checkpoint.remote),
         "resizing": "the job keeps its largest size" * bool(config.launch.min_nodes),
         "etcd failover": "the leader is not killed" * bool(config.store.endpoints),
     }

@@ -114,7 +114,7 @@ class CheckpointCallbacks:
             self._found[callback.state_key] = places = self._trainer.strategy.broadcast(places)
             missing = [path for path in callback.best_k_models if places.get(path) == ""]
             if missing and callback.monitor is not None:
-                warnings.append(_warning(callback, missing))
+                warnings.append(_warning(callback, missing, is_first=callback is self._selecting()))
         return warnings
 
     def use_found(self) -> None:
@@ -220,13 +220,14 @@ def _move(callback: Any, places: dict[str, str]) -> None:
     callback.kth_value = scores.get(callback.kth_best_model_path, worst)
 
 
-def _warning(callback: Any, missing: list[str]) -> str:
+def _warning(callback: Any, missing: list[str], *, is_first: bool) -> str:
     best = callback.best_model_path
     if best not in missing:
         more = f" and {len(missing) - 1} more" * (len(missing) > 1)
         return f"ModelCheckpoint's top k no longer has {missing[0]}{more}, which can't be found"
+    advice = "A bucket keeps only the best of the first ModelCheckpoint with a monitor"
     return (
-        f"warning: the best checkpoint {best} is missing, and ftrain's checkpoints don't contain "
-        f'it. ckpt_path="best" will be the one with the best {callback.monitor} among those that '
-        f"remain or follow, or else the last model. {KEEP_BEST_ADVICE}"
+        f"warning: the best checkpoint {best} is missing, and ftrain has no copy of it. Its "
+        f"callback's best will be the one with the best {callback.monitor} among those that "
+        f"remain or follow, or else the last model. {KEEP_BEST_ADVICE if is_first else advice}"
     )

@@ -33,6 +33,7 @@ from ftrain.checkpoint.storage.expendable import (
 )
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ObjectStoreError
+from ftrain.comms.files.background import briefly
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import DISK_SPACE, TRAINER_FILES
@@ -47,6 +48,7 @@ from ftrain.runtime.step.lifecycle import StepLifecycle
 _Call = Callable[..., Any]
 _Stamp = frozenset[int] | None  # the modification times of a path's files; None: it doesn't exist
 LAST_FILE = "trainer_state.json"  # that Trainer writes to a checkpoint
+_LISTING_S = 5.0  # only a bucket's first listing has no earlier one to fall back on
 # Among the arguments of ModelCheckpoint's methods.
 _PATH_POSITIONS = {"_save_checkpoint": 1, "_remove_checkpoint": 1, "_link_checkpoint": 2}
 
@@ -388,10 +390,12 @@ class TrainerFiles:
         return rank_store(self._environment.context, str(self._directory))
 
     def _checkpoint_step(self) -> int:
-        # An outage of the bucket must not fail the trainer's save.
+        # An outage of the bucket must neither fail nor hold up the trainer's save.
+        store = self._checkpoints
         with suppress(ObjectStoreError):
-            survey, _ = self._checkpoints.listing()
-            return survey.versions[0].step if survey.versions else 0
+            found = store.listing() if store.is_local else briefly(store.listing, None, _LISTING_S)
+            versions = found[0].versions if found is not None else ()
+            return versions[0].step if versions else 0
         return 0
 
     @contextmanager

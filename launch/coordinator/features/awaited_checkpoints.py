@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 
+from ftrain.comms.errors import FtrainError
+from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.checkpoints.save_messages import AwaitedAnswer
 from ftrain.launch.common.run_files.events import Event, SaveEvent
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
+from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
+from ftrain.recovery.protocol.membership.effects import EndJob
+from ftrain.recovery.protocol.membership.records import EXIT_SAVED
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 _POLL_S = 0.02
 # A snapshot that all ranks have begun is committed by then, unless one of them got no slot.
 _COMMIT_S_MAX = 60.0
+_LISTING_S = 5.0
 _WITH_RANKS = (Phase.RECOVERING, Phase.STARTING, Phase.RUNNING, Phase.PAUSING)
 
 
@@ -79,6 +86,21 @@ class AwaitedCheckpoints(JobFeature):
         self._is_open.clear()
         for node in machine.members:
             self._job.send(node, self._answer)
+
+    async def amend_end(self, end: EndJob) -> EndJob:
+        """Warn if the bucket lacks the trainer's best step, while its files may still be here."""
+        store = self._job.features[DirectUploads].store
+        if store is None or end.exit_code not in (0, EXIT_SAVED):
+            return end
+        with suppress(FtrainError, TimeoutError):  # the job's end tells of a store that fails
+            survey, _ = await asyncio.wait_for(off_loop(store.listing), _LISTING_S)
+            newest = survey.versions[0] if survey.versions else None
+            if newest and newest.best_step is not None and survey.best_of(newest) is None:
+                self._job.log.announce_warning(
+                    f"the trainer's best model, of step {newest.best_step}, is not in "
+                    f"{store.name}: if a machine still has the trainer's checkpoint, copy it"
+                )
+        return end
 
     def _lacks_commit(self) -> bool:
         reports = self._job.machine.member_reports()

@@ -271,6 +271,35 @@ def test_a_stop_and_a_kill_during_the_best_steps_upload_keep_that_step(spot, con
     assert spot.store.survey().best_of(spot.store.find()).step == 20
 
 
+def test_training_goes_on_in_an_outage_and_the_end_says_that_the_best_step_is_missing(
+    spot, conditional_s3, capsys
+):
+    """The store stops answering before the trainer's first save."""
+    job = Job(spot.folder, gates=[4, 47])
+    is_up = threading.Event()
+    is_up.set()
+
+    def hold(method, path, headers):
+        is_up.wait()
+        return (503, {}) if method == "PUT" and "/20/" in path else None
+
+    with ExitStack() as stack:
+        uri = stack.enter_context(gateway(conditional_s3, "bucket/run", hold))
+        tokens = "spot=other", f"checkpoint.remote={uri}", "checkpoint.stall_timeout_s=5"
+        launch = stack.enter_context(job.on_one_host("host", *tokens, lapses=("checkpoint",)))
+        stack.callback(is_up.set)
+        job.reach(4, launch)
+        is_up.clear()
+        job.let_pass(4)
+        job.reach(47, launch)
+        is_up.set()
+        job.let_pass(47)
+        assert launch.wait(400) == 0
+        assert "best model, of step 20, is not in s3://bucket/run" in launch.shown
+    main(["status", spot.uri])
+    assert "best model: step 20, not in the bucket" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(
     "settings",
     [(), ("snapshot=off",), ("checkpoint.every_steps=7", "snapshot.slots=2")],

@@ -1,5 +1,9 @@
 """A checkpoint of one particular snapshot, with the real membership machine."""
 
+import asyncio
+from unittest import mock
+
+import pytest
 from coordinated_job import running
 from test_coordinator_features import Job
 
@@ -7,6 +11,8 @@ from ftrain.comms.protocol.messages import Order, StopRequest, VersionId
 from ftrain.launch.common.checkpoints.save_messages import AwaitedAnswer
 from ftrain.launch.common.run_files.events import SaveData, SaveEvent
 from ftrain.launch.coordinator.features.awaited_checkpoints import AwaitedCheckpoints
+from ftrain.launch.coordinator.features.direct_uploads import DirectUploads
+from ftrain.recovery.protocol.membership.effects import EndJob
 
 
 class Awaiting:
@@ -117,6 +123,17 @@ def test_a_stop_writes_it_before_the_newest_step_and_instead_of_an_older_one(tmp
     assert ranks.write() == ranks.snapshot
     assert (ranks.nodes.order, ranks.nodes.directives[0].stop_step) == (Order.STOP_AT, 25)
     assert ranks.answers() == to_both(20, saved=True)
+
+
+@pytest.mark.parametrize("kept", [True, False])
+def test_the_end_warns_if_the_bucket_lacks_the_best_step(tmp_path, kept):
+    ranks = Awaiting(tmp_path)
+    survey = mock.Mock(versions=[mock.Mock(best_step=20)])
+    survey.best_of.return_value = mock.Mock() if kept else None
+    ranks.job.features[DirectUploads].store = mock.Mock(listing=lambda: (survey, None))
+    end = EndJob(0, "every rank is done")
+    assert asyncio.run(ranks.feature.amend_end(end)) == end
+    assert ranks.job.log.announce_warning.called != kept
 
 
 def test_a_stop_gives_it_one_attempt(tmp_path):
