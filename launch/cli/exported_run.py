@@ -94,7 +94,7 @@ def require_best(
             f"{step_text(version, holder)} names no best step: a job keeps one if it has "
             "checkpoint.remote, and a trainer that has saved a best checkpoint. Leave out --best"
         )
-    raise UsageError(f"{_lost_text(version, holder)}: leave out --best to export the last step")
+    raise UsageError(f"{_lost_text(runs, version)}: leave out --best to export the last step")
 
 
 def best_note(
@@ -105,15 +105,14 @@ def best_note(
     if version.best_step is None:
         return []
     if (best := survey.best_of(version)) is None:
-        return [_lost_text(version, holder)]
+        return [_lost_text(runs, version)]
     if exported or best.key == version.key:
         return [f"this is the trainer's best step up to {step_text(version, holder)}"]
     return [f"the trainer's best model is {step_text(best, runs.holder(best))}: --best exports it"]
 
 
-def _lost_text(version: PublishedVersion, holder: Record | None) -> str:
-    assert version.best_step is not None
-    step = version.best_step - (holder.offset if holder else 0)
+def _lost_text(runs: SavedRuns, version: PublishedVersion) -> str:
+    step = runs.own_best_step(version)
     return f"the trainer's best model was that of step {step}, which has no checkpoint here"
 
 

@@ -16,7 +16,7 @@ from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.non_finite_scan import NonFinite, names_text
 from ftrain.checkpoint.protocol.marks import Mark, MarkKind
-from ftrain.checkpoint.storage.versions import VersionStore, all_readable
+from ftrain.checkpoint.storage.versions import Survey, VersionStore, all_readable, find_version
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
 from ftrain.launch.common.checkpoints.checkpoint_location import (
     copies_of,
@@ -264,7 +264,7 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
     with ExitStack() as stack:
         store = stack.enter_context(open_place(place))
         survey = survey_job(store)
-        version = store.find(step)
+        version = find_version(survey, store.name, step)
         passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
         mark = next((one.mark for one in survey.marked if one.version.key == version.key), None)
         readers = all_readable(stack.enter_context(store.opened(version)))
@@ -273,7 +273,7 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
         trainer = runs.holder(version) if runs.has_several else None
         if runs.has_several and mark is not None:  # later steps have taken its number
             trainer = next(reversed(records_in(readers[0])), None)
-        told = _told(store, version, mark, readers, tensors) | {"not_used": list(passed)}
+        told = _told(store, survey, version, mark, readers, tensors) | {"not_used": list(passed)}
         told["trainer"] = trainer and trainer.number
     if as_json:
         print(json.dumps(told, indent=2))
@@ -359,6 +359,7 @@ def _file_cells(readers: Sequence[SegmentReader]) -> Iterator[tuple[str, ...]]:
 
 def _told(
     store: VersionStore,
+    survey: Survey[PublishedVersion],
     version: PublishedVersion,
     mark: Mark | None,
     readers: Sequence[SegmentReader],
@@ -367,7 +368,7 @@ def _told(
     """What :func:`show_version` shows, for programs."""
     pinned = store.pinned()
     row = _Row(store, version, not mark, pinned=version.key in pinned, mark=mark)
-    row.best = version.key in store.survey().bests(pinned)
+    row.best = version.key in survey.bests(pinned)
     files = [
         {
             "rank": reader.identity.rank,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftrain.checkpoint.formats.dtypes import ITEM_BYTES
 from ftrain.checkpoint.storage.lock import held_versions
+from ftrain.checkpoint.storage.versions import find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.files.run_files import make_run_directory
@@ -60,7 +61,7 @@ def export_version(
 
     with open_place(place) as store:
         survey = survey_job(store)
-        version = store.find(step)
+        version = find_version(survey, store.name, step)
         runs = read_runs(store, survey)
         about_best = best_note(survey, runs, version, exported=best)
         version = require_best(survey, runs, version) if best else version

@@ -160,10 +160,8 @@ def _text(status: BucketStatus, runs: SavedRuns) -> str:
         step = step_text(newest, runs.holder(newest))
         lines.append(f"newest checkpoint: {step}, {age_text(status.age_s)} old")
         if status.best_step is not None:
-            holder = runs.holder(newest)
-            best = status.best_step - (holder.offset if holder else 0)
             kept = "in the bucket" if status.has_best else "not in the bucket"
-            lines.append(f"best model: step {best}, {kept}")
+            lines.append(f"best model: step {runs.own_best_step(newest)}, {kept}")
         if not runs.records:
             lines.append("whether the run has finished is not recorded")
     return "\n".join((*lines, *trainer_lines(status.trainers), *status.problems))

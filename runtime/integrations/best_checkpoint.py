@@ -78,7 +78,8 @@ def _warn_unsaved(lifecycle: StepLifecycle, step: int) -> None:
 class EndOfTraining:
     """What a trainer's adapter can do about missing files.  All ranks make the same calls.
 
-    ``at_other_steps`` is that of the ``StepDriver``.
+    ``at_other_steps`` opens a block in which other steps may be loaded.  It yields a function that
+    gives the trainer the loaded step's counters, and resets them when the block ends.
     """
 
     def __init__(
@@ -126,7 +127,9 @@ class EndOfTraining:
             last = self._find_last()
         except RestoreError as error:
             return str(error)
-        self.lifecycle.warn(f"{path} is not whole on every host, and is restored from {best}")
+        self.lifecycle.warn(
+            f"{path} is missing or incomplete on a host, and is restored from {best}"
+        )
         random = random_state()
         with self._at_other_steps() as load_framework:
             problem = "" if best == last else self._load(best, load_framework)
@@ -140,7 +143,8 @@ class EndOfTraining:
 
     def _find(self, step: int) -> str:
         """The manifest of the checkpoint of ``step``; raises RestoreError."""
-        where = problem = ""
+        where = ""
+        problem = ""
         if self._environment.rank == 0:
             try:
                 versions = (one for store in self._stores() for one in store.versions())
@@ -162,10 +166,14 @@ class EndOfTraining:
         return [store, store_of_manifest(remote, context, directory)] if store.is_local else [store]
 
     def _find_last(self) -> str:
-        """The checkpoint to come back to, once it is written."""
+        """The checkpoint of the last step, once it is written.
+
+        The ranks return to it from the best step.  A copy in memory would double their state.
+        """
         generation = self.lifecycle.generation
         choice = self._experiment.choice
         step = max(generation.page[Word.KEPT_STEP], generation.page[Word.BEGAN_STEP])
+        # An earlier run that has not trained in this launch is still at its own checkpoint.
         if choice is not None and choice.path and step == self.lifecycle.run.inherited_step:
             return choice.path
         generation.checkpoint_exactly(step, lambda: None)

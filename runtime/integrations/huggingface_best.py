@@ -53,6 +53,7 @@ class BestModel:
         path = own if os.path.basename(own) == name else in_output
         is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
         ddp = self._replicas(end) if args.load_best_model_at_end and not is_sharded else None
+        # Whether this rank needs the whole checkpoint.  Under DDP, rank 0 can send the model.
         reads_all = args.should_save if ddp is None else args.process_index == 0
         is_missing = (reads_all or is_sharded) and not os.path.isdir(path)
         # A host that has had another node rank may have only the files of other ranks.

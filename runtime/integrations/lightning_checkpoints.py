@@ -120,9 +120,10 @@ class CheckpointCallbacks:
     def use_found(self) -> None:
         """Point the callbacks to what :meth:`find` has found."""
         for callback in self._with_paths():
-            self._move(callback, self._found.pop(callback.state_key, {}))
+            self._follow_files(callback, self._found.pop(callback.state_key, {}))
 
-    def _move(self, callback: Any, places: dict[str, str]) -> None:
+    def _follow_files(self, callback: Any, places: dict[str, str]) -> None:
+        """Give ``callback`` new paths, and remember a best checkpoint whose place is empty."""
         key = callback.state_key
         best = callback.best_model_path
         if callback.monitor is not None and best and places.get(best) == "":
@@ -173,7 +174,7 @@ class CheckpointCallbacks:
         write = partial(trainer.save_checkpoint, path, callback.save_weights_only)
         if why_not := end.write_again(path, write):
             end.lifecycle.warn(f"{path} is missing on a host, and {why_not}")
-            self._move(callback, {callback.best_model_path: ""})
+            self._follow_files(callback, {callback.best_model_path: ""})
 
     def replace_lost_best(self) -> list[str]:
         """Training has ended: save the last model where ``ckpt_path="best"`` would find none.

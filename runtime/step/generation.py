@@ -57,7 +57,8 @@ class Generation:
         self.page = telemetry_page(environment, total_steps)
         self.polls: list[Callable[[], None]] = []  # called in the heartbeat's thread
         self.awaited = AwaitedCheckpoint(self.page, environment.config.checkpoint.stall_timeout_s)
-        self._after_snapshot: Callable[[], None] | None = None  # called once
+        # This makes the next snapshot the awaited one, once it has begun.
+        self._after_snapshot: Callable[[], None] | None = None
         self._heartbeat: Heartbeat | None = None
 
     def open(self, writing: Writing) -> None:

@@ -53,6 +53,12 @@ class SavedRuns:
             return self.newest  # a run's step 0 has the same number as its predecessor's last step
         return next((one for one in reversed(self.records) if one.covers(version.step)), None)
 
+    def own_best_step(self, version: PublishedVersion) -> int:
+        """The best step that ``version`` names, as its run or trainer counts steps."""
+        assert version.best_step is not None
+        holder = self.holder(version)
+        return version.best_step - (holder.offset if holder else 0)
+
     def checkpoint_of(self, number: int) -> PublishedVersion | None:
         """The newest checkpoint of a run or trainer."""
         held = ((version, self.holder(version)) for version in self.versions)

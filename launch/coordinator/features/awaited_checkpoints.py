@@ -43,6 +43,7 @@ class AwaitedCheckpoints(JobFeature):
         snapshot = VersionId(event.data.epoch, event.data.step - 1)
         request = job.machine.hard.epoch, snapshot.step
         known = self._generation, self._step
+        # A slow node's request for an earlier step must not displace the open one.
         if request > known or (request < known and not self._is_open.is_set()):
             self._generation, self._step = request
             self._answer = None

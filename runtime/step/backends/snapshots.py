@@ -339,9 +339,8 @@ class SnapshotBackend:
         self._client.urgent = awaited or (last and self._is_pausing())
         if self._wants_parity:
             self._client.parity_wanted = step
-        if (self._wants_parity and self._client.lean) or (awaited and self._client.has_two_slots):
-            wait_s = _LAST_S_MAX
-        if self._is_required:
+        needs_slot = self._is_required or (self._wants_parity and self._client.lean)
+        if needs_slot or (awaited and self._client.has_two_slots):
             wait_s = _LAST_S_MAX
         self._wants_parity = False
         self._is_required = False

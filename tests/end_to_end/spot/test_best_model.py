@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 from framework_runs import FRAMEWORKS, JOBS, start_python
-from launching import Launch, wait_for
+from launching import PATIENT, Launch, wait_for
 from s3_server import free_port, gateway
 from spot_hosts import SpotHosts
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.end_to_end, pytest.mark.timeout(900)]
 # The ranks wait at the script's gates.
 SETTINGS = ("--attach", "launch.threads_per_rank=1", "detection.hang_s=600")
 SETTINGS += ("launch.stop_grace_s=300",)
-RESTORED = "is not whole on every host, and is restored from"
+RESTORED = "is missing or incomplete on a host, and is restored from"
 
 
 @pytest.fixture(autouse=True)
@@ -199,6 +199,23 @@ def test_a_best_checkpoint_that_has_vanished_comes_back_from_the_bucket(spot):
         assert RESTORED in launch.shown
     job.require(expected)
     assert spot.store.survey().best_of(spot.store.find()).step == 20
+
+
+def test_an_elastic_job_with_rare_snapshots_restores_it_on_fewer_ranks(spot):
+    job = Job(spot.folder, gates=[34])
+    expected = job.undisturbed()
+    spot.job("--nnodes=1:2", "spot=other", "checkpoint.mtbf_s=604800", *SETTINGS)
+    first, second = (spot.host(node, **job.harness, settings=PATIENT) for node in range(2))
+    job.reach(34, first)
+    wait_for(lambda: 20 in steps_in(spot.store), 120)
+    lose(spot, second)
+    shutil.rmtree(first.folder / "out")
+    job.let_pass(34)
+    assert first.wait(300) == 0
+    assert len(spot.formation(first)["places"]) == 1
+    assert RESTORED in first.shown
+    found = torch.load(job.shared / "result0.pt", weights_only=True)
+    torch.testing.assert_close(found["model"], expected[0]["model"], rtol=0, atol=0)
 
 
 def test_ranks_without_the_files_get_the_best_model_from_rank_0(spot):

@@ -78,7 +78,7 @@ def huggingface():
         train_dataset=rows(52),
         eval_dataset=rows(4),
         callbacks=[Gates()],
-        compute_metrics=lambda _: {"score": SCORES[trainer.state.global_step]},
+        compute_metrics=lambda _: {"score": SCORES.get(trainer.state.global_step, 9.0)},
     )
     trainer.train()
     loss = trainer.evaluate()["eval_loss"]
