@@ -101,6 +101,7 @@ class RankContext:
     agent_socket: str = ""  # for rolling back in place
     step_holds: bool = False  # ranks wait for the fault injector at the steps that it lists
     command: TypedCommand = TypedCommand()
+    replaces_python: bool = False  # as in the JobSpec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

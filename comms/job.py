@@ -42,6 +42,7 @@ class JobSpec:
     election: Election | None = None  # None: node 0's host runs the coordinator
     command: TypedCommand = field(default_factory=TypedCommand)
     remote_owner: str = ""  # on the host that begins the launch: its token for checkpoint.remote
+    replaces_python: bool = False  # neither an option nor a launcher gives a number of ranks
 
     @property
     def nodes(self) -> int:

@@ -38,6 +38,7 @@ def before_script(
     from ftrain.runtime.extensions.fast_restart.compiler.caches import share_compile_caches
     from ftrain.runtime.extensions.own_checkpoints.disk_space import retry_saves
     from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves
+    from ftrain.runtime.integrations.accelerate import leave_out_ddp
     from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
     from ftrain.runtime.state.data.worker_signals import protect_forked_workers
     from ftrain.runtime.step.monitor.main_thread import start_sampling
@@ -46,6 +47,8 @@ def before_script(
     protect_forked_workers()
     if context is None:
         return
+    if context.replaces_python:
+        leave_out_ddp()
     rank = rank_environment().rank
     reports = report_unprotected_steps, report_unused_state
     retry_saves(rank_environment())  # first, so that it sees the temporary file of an atomic save

@@ -126,6 +126,7 @@ def shared_environment(
         agent_socket=agent_socket,
         step_holds=uses_holds(job.config),
         command=job.command,
+        replaces_python=job.replaces_python,
     )
     world_size = formation.world_size
     deepspeed = {

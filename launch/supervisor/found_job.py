@@ -29,6 +29,14 @@ def gives_ranks(request: LaunchRequest, config: FtrainConfig) -> bool:
     return not {*_keys(request), *changed_keys(config)}.isdisjoint(_RANKS)
 
 
+def replaces_python(request: LaunchRequest, config: FtrainConfig) -> bool:
+    """Whether the launch stands for ``python script.py``, and not for torchrun with one rank.
+
+    A command's launcher has put its number of ranks into the request, in :func:`enter_job`.
+    """
+    return not (gives_ranks(request, config) or config.fleet.numbers or config.launch.watch)
+
+
 def check_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig, name: str) -> None:
     """Raise :class:`UsageError` unless ftrain's ranks would run this very job."""
     if job.problem:

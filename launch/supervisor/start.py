@@ -86,6 +86,7 @@ from ftrain.launch.supervisor.found_job import (
     check_job,
     enter_job,
     misplaced_options,
+    replaces_python,
     with_job_note,
 )
 from ftrain.launch.supervisor.host_bucket import HostBucket
@@ -808,6 +809,7 @@ def _job(
         coordinator=coordinator,
         front_pid=0,  # said by the process that will be it
         command=_typed_command(request, config),
+        replaces_python=replaces_python(request, config),
     )
 
 

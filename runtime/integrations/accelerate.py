@@ -1,4 +1,4 @@
-"""What ``accelerator.prepare()`` returns, as a Session needs it."""
+"""What ``accelerator.prepare()`` returns, as a Session and a one-process script need it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.adapters import Adapter, register
-from ftrain.runtime.base.patching.catalog import ACCELERATE_NAMING
+from ftrain.runtime.base.patching.catalog import ACCELERATE_NAMING, WITHOUT_DDP
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.experiment.outputs import CLOCK_SKEW_S
 from ftrain.runtime.integrations.versions import require_version
@@ -48,6 +48,42 @@ def require_supported(state: Any) -> None:
             f"Accelerate's distributed type {kind} is not supported: use one of "
             f"{', '.join(_DISTRIBUTED_TYPES)}"
         )
+
+
+def leave_out_ddp() -> Patches:
+    """Have Accelerate prepare models as under plain ``python``, until the result is closed.
+
+    It takes a rank's variables for a distributed job, and may wrap the model of a single rank in
+    DDP, which hides the model's attributes from the script.
+    """
+    patches = Patches(WITHOUT_DDP)
+    patches.when_imported(
+        "accelerate.accelerator",
+        lambda module: patches.wrap(module.Accelerator, "prepare_model", _prepare_model),
+    )
+    return patches
+
+
+def _prepare_model(
+    prepare: Callable[..., Any],
+    accelerator: Any,
+    /,
+    model: Any,
+    device_placement: bool | None = None,
+    evaluation_mode: bool = False,
+    **named: Any,
+) -> Any:
+    # This mode only omits the wrapper.  It keeps the device, mixed precision and torch.compile.
+    evaluation_mode = evaluation_mode or _has_idle_ddp(accelerator)
+    return prepare(accelerator, model, device_placement, evaluation_mode, **named)
+
+
+def _has_idle_ddp(accelerator: Any) -> bool:
+    """Whether it would use DDP to no effect.  A communication hook changes even one rank's sums."""
+    hook = getattr(accelerator.ddp_handler, "comm_hook", None)
+    has_hook = getattr(hook, "name", "NO") != "NO"
+    is_ddp = accelerator.distributed_type.name.startswith("MULTI_")
+    return is_ddp and accelerator.num_processes == 1 and not has_hook
 
 
 def open_prepared(

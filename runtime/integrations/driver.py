@@ -447,6 +447,7 @@ class StepDriver:
             summaries = self.saved.get("dataset", {}), self._dataset
             if change and not self.position.is_split_again(*summaries):
                 NOTES.append(Note(Severity.CHANGED, "the dataset"))
+                self._experiment.record_other_data()
                 self.lifecycle.warn(
                     f"the dataset {change}. Training continues at the saved position, so samples "
                     "may be repeated or left out. To start the data anew, load the weights in a "
@@ -482,14 +483,19 @@ class StepDriver:
         self._state.load(deepcopy(saved["framework"]))  # hooks may change what they were given
         if self.attributes is not None:
             self.attributes.load(saved.get("attributes"), last=last)
-        if len(saved["training"]) == len(self._modules):
-            for module, training in zip(self._modules, saved["training"], strict=True):
+        # Only one of the two launches may have DDP, which comes before the model's own modules.
+        had_ddp = saved["buffer_sync"] is not None
+        has_ddp = hasattr(self._model, "require_forward_param_sync")
+        modes = saved["training"][int(had_ddp and not has_ddp) :]
+        modules = self._modules[int(has_ddp and not had_ddp) :]
+        if len(modes) == len(modules):
+            for module, training in zip(modules, modes, strict=True):
                 module.training = bool(training)
         flags = saved.get("trainable", ())  # of an older checkpoint; the Session saves them now
         for parameter, trainable in zip(self._parameters, flags, strict=False):
             if parameter.requires_grad != trainable:
                 parameter.requires_grad_(bool(trainable))
-        if saved["buffer_sync"] is not None:
+        if had_ddp and has_ddp:
             vars(self._model)["require_forward_param_sync"] = saved["buffer_sync"]
 
     # ---- recovering in place

@@ -418,6 +418,11 @@ ACCELERATE_NAMING = Feature(
     "Accelerate's checkpoint numbers",
     changes="After a restore: `Accelerator.save_state`, to continue `automatic_checkpoint_naming`",
 )
+WITHOUT_DDP = Feature(
+    "launching in place of python",
+    changes="If the launch gives no number of ranks: `Accelerator.prepare_model`, to leave out the "
+    "DDP wrapper",
+)
 PRELOADING = Feature(
     "preloading imports",
     changes="In the fork server only, during an import: `os.environ`, `random`, `tempfile` and "
