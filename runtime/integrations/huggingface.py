@@ -136,6 +136,7 @@ class HuggingFaceAdapter:
         call.limits = (
             [args.max_steps, None] if args.max_steps > 0 else [None, args.num_train_epochs]
         )
+        call.limit_names = ("max_steps", "num_train_epochs")
         call.seed, call.batch = str(args.seed), str(args.per_device_train_batch_size)
         call.settings = dict(vars(args))
         trainer_settings.describe_huggingface(call, self._trainer)

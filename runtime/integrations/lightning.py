@@ -84,6 +84,7 @@ class LightningAdapter:
         loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         driver.require_unused("fit")
         driver.call.limits = [limit_of(trainer.max_epochs), limit_of(trainer.max_steps)]
+        driver.call.limit_names = ("max_epochs", "max_steps")
         routes = (
             (trainer, ("fit", "_fit_impl", "_run", "_run_stage", "fit_loop")),
             (loop, ("run", "advance", "epoch_loop")),

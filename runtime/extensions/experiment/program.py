@@ -30,6 +30,7 @@ class TrainerCall:
     other_outputs: dict[str, str] = field(default_factory=dict)  # of a Session
     packages: set[str] = field(default_factory=set)  # that define the trainer's classes
     limits: list[float | None] | None = None  # as the user has given them; None: total_steps
+    limit_names: tuple[str, ...] = ()  # the user's names for those, in the same order
     settings: dict[str, Any] = field(default_factory=dict)  # as earlier releases have read them
     # A description of the settings that are known before the trainer is set up.  Needs ``limits``.
     configuration: dict[str, str] = field(default_factory=dict)

@@ -104,6 +104,7 @@ class LoopAdapter(ABC):
         """Give ftrain what it needs to tell whether this is the saved run's experiment."""
         self._config = config
         call, saving = self._attachment.driver.call, config.checkpoint
+        call.limit_names = ("train_iters",)
         call.parts = {"config": config}
         call.output = output_of(config)
         call.rewrites_output = True  # see _train()
