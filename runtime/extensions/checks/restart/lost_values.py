@@ -55,6 +55,7 @@ _SET_UP_REMEDY = "create it in the same way in every process, before the Session
 _BUFFER_REMEDY = "no snapshot holds a non-persistent buffer, so fill it alike in every process"
 _STATE_REMEDY = "don't overwrite it after the Session is made: use session.state.setdefault()"
 _STRUCTURE_REMEDY = "set it up in the same way in every process, or from session.step"
+_FLAG_REMEDY = "ignore this if the flag only guards a process's set-up, which keeping it would skip"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,7 @@ class Suspect:
     declared: Severity | None = Severity.LOST  # at most, unless the step puts an array into it
     watched: Attribute | None = None  # it matters whether the first update reads this
     if_unread: Severity | None = None  # at most; None: it is a library's bookkeeping
+    is_flag: bool = False  # the stored value is True or False
 
     def before_step(self) -> Note:
         """The note, with the severity that is certain whatever the step does."""
@@ -84,13 +86,16 @@ class Suspect:
     def after_step(self, reading: Reading | None) -> Note | None:
         """The note, given the value's ``reading`` after the step; None if it is harmless."""
         limit, digest = self.if_written, reading and short_digest(reading)
+        note = self.note
         if digest is None or digest == self.now:
             limit = self.if_unused
         elif digest == self.then:
             limit = self.if_rebuilt
+            if self.is_flag:  # the code under it has run again, and only a repeated step tests that
+                note = replace(note, remedy=_FLAG_REMEDY)
         if limit and not (reading and reading.holds & Holds.ARRAYS):
             limit = self.declared and min(limit, self.declared)
-        return replace(self.note, severity=min(limit, self.note.severity)) if limit else None
+        return replace(note, severity=min(limit, note.severity)) if limit else None
 
 
 class Suspects:
@@ -152,7 +157,7 @@ class Suspects:
                 )
             if attribute := self._as_bookkeeping(entry, now, then):
                 suspect = replace(suspect, watched=attribute)
-            yield suspect
+            yield replace(suspect, is_flag=_is_flag(then))
 
     def _as_bookkeeping(self, entry: Entry, now: Reading, then: Stored) -> Attribute | None:
         """The attribute, if training has changed it and the code shows no use of it in training."""
@@ -304,7 +309,7 @@ class Suspects:
         note = self._note(Severity.UNKNOWN if reseeded else Severity.LOST, finding)
         is_scratch = reads_own_writes(type(held.value), name) is False
         if_written = Severity.POSSIBLE if is_scratch else Severity.LOST
-        if_rebuilt = _if_rebuilt(entry, if_written)
+        if_rebuilt = _if_rebuilt(entry, then, if_written)
         return Suspect(note, entry.label, then.digest, digest, if_rebuilt, if_written)
 
     # ---- variables and attributes
@@ -349,7 +354,7 @@ class Suspects:
             carried, limits["if_written"] = self._is_carried(name)
             reseeded = now.holds & Holds.GENERATORS and digest != then.first
             severity = (Severity.UNKNOWN if reseeded else Severity.LOST) if carried else None
-            limits["if_rebuilt"] = _if_rebuilt(entry, limits["if_written"])
+            limits["if_rebuilt"] = _if_rebuilt(entry, then, limits["if_written"])
         if severity is None:
             return None
         note = self._note(severity, finding, entry.item)
@@ -496,9 +501,14 @@ def _is_kept_with(generator: Any, value: Any) -> bool:
     return any(source_of(one) is generator for one in (value, *(part for *_, part in parts)))
 
 
-def _if_rebuilt(entry: Entry, if_written: Severity | None) -> Severity | None:
+def _is_flag(then: Stored) -> bool:
+    return then.digest in (digest_of(True), digest_of(False))
+
+
+def _if_rebuilt(entry: Entry, then: Stored, if_written: Severity | None) -> Severity | None:
     """What it means if the first step brings the stored value back.  A counter may, by chance."""
-    initial = entry.value
+    # A flag that the object lacks so far, or has only from its class, is no cache.
+    initial = False if entry.value is None and _is_flag(then) else entry.value
     if initial is None or if_written is None:  # it is built on first use
         return None
     if is_atom(initial) and Guesses.CACHE.search(_last_name(entry)):
