@@ -456,7 +456,7 @@ class RunState:
         """
         training = self.training
         rank, world_size = small["world"]
-        if "inventory" in small and rank == training.rank:
+        if "inventory" in small and rank == training.rank and not self._ddp_differs(small):
             position = {"step": small["step"], "world_size": world_size}
             self.restored_inventory = small["inventory"] | position
         if world_size != training.world_size:
@@ -468,6 +468,15 @@ class RunState:
             NOTES.append(Note(Severity.UNKNOWN, f"the state of {unsaved_optimizer}"))
         if "scaler" in training.objects and "scaler" not in small["state"]["objects"]:
             NOTES.append(Note(Severity.CHANGED, "the loss scale"))
+
+    def _ddp_differs(self, small: Mapping[str, Any]) -> bool:
+        """Whether a run on one rank has gained or lost the DDP wrapper, which changes no result.
+
+        An inventory numbers the modules with the wrapper, so the two can't be compared.
+        """
+        is_one_rank = small["world"][1] == self.training.world_size == 1
+        is_known = bool(small.get("updates"))  # the first update settles the buckets
+        return is_one_rank and is_known and bool(small["buckets"]) != bool(self.ddp.modules)
 
     def load_buckets(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
         """Restore DDP's gradient bucket layout, if the rank and the world size are as saved.
