@@ -22,6 +22,7 @@
      │   ├─ FleetChangedError         an operation was undone because members came or went
      │   └─ FleetLeftError            this process belongs to the fleet no more
      ├─ StateError (ValueError)    2   training state can't be captured or does not fit
+     │   ├─ LaunchRefusedError     2   the user has to say whether a saved run is to be continued
      │   ├─ RestoreLimitError      2   it is this script's, but can't be loaded into this layout
      │   ├─ DivergedError          2   the local and the uploaded checkpoints are of two histories
      │   └─ RestoreError           1   a snapshot or checkpoint can't be restored
@@ -162,6 +163,10 @@ class StateError(FtrainError, ValueError):
     """Training state that can't be captured, or does not fit what is restored."""
 
     exit_code = 2
+
+
+class LaunchRefusedError(StateError):
+    """The launch neither continues a saved run nor leaves it.  The message has both commands."""
 
 
 class RestoreLimitError(StateError):

@@ -242,6 +242,8 @@ class ChoiceReport:
     left_behind: str = ""  # an unfinished run that it does not continue, and how to, in words
     uncompared: str = ""  # what may differ from a restored run without being seen
     shown: bool = True  # rank 0's line about it reaches the terminal
+    history: str = ""  # the changes that the run has continued through, in words
+    new_run: str = ""  # how to start without them, if this launch has made the last one
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,6 +275,7 @@ class RankFailure:
     request: StartRequest | None = None  # kind=new_start
     samples: str = ""  # of a map-style dataset, whose loading has raised the error, in words
     transient: bool = False  # kind=exception or exit: the error can pass, as a server's outage does
+    refused: bool = False  # kind=usage: `cause` is about the launch, and no rank is at fault
 
 
 @dataclass(frozen=True, slots=True)

@@ -562,6 +562,7 @@ class RankGroup:
             error=caught,
             request=error.request,
             transient=error.transient and kind in (FailureKind.EXCEPTION, FailureKind.EXIT),
+            refused=error.refused and kind == FailureKind.USAGE,
         )
 
     def deserter(self, failure: RankFailure) -> LocalRank | None:

@@ -70,6 +70,7 @@ _PRUNE = """\
         also keep the first checkpoint of every 1000 steps
   ftrain checkpoints prune RUN --pin 400                    never delete step 400
   ftrain checkpoints prune RUN --unpin 400
+  ftrain checkpoints prune RUN --runs 1-3,5                 delete those of these earlier runs
   ftrain checkpoints prune RUN --marked                     delete the unsound and set-aside ones
 
 The newest sound checkpoint is never deleted.
@@ -165,6 +166,9 @@ def _parser() -> Parser:
     for name, text in (("--pin", "never delete this step"), ("--unpin", "remove a pin")):
         pruning.add_argument(name, type=int, action="append", default=[], metavar="STEP", help=text)
     pruning.add_argument(
+        "--runs", metavar="LIST", help="delete those of these earlier runs or trainers, as in 1-3,5"
+    )
+    pruning.add_argument(
         "--marked", action="store_true", help="delete those that are unsound or set aside"
     )
     rolling = add("rollback", _rollback, "make the next launch resume from a step", _ROLLBACK)
@@ -248,6 +252,7 @@ def _verify(found: argparse.Namespace) -> int:
 
 def _prune(found: argparse.Namespace) -> int:
     from ftrain.launch.cli.prune import PruneRequest, prune
+    from ftrain.launch.common.checkpoints.kept_runs import parse_numbers
 
     request = PruneRequest(
         found.keep_last,
@@ -256,6 +261,7 @@ def _prune(found: argparse.Namespace) -> int:
         tuple(found.pin),
         tuple(found.unpin),
         found.marked,
+        frozenset() if found.runs is None else parse_numbers(found.runs),
     )
     return prune(found.place, request, as_json=found.json)
 

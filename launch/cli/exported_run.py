@@ -43,6 +43,7 @@ class ExportedRun:
         lines += map(self._other_text, others[-_OTHERS_SHOWN:])
         if (now := self._now()) is None:
             return lines
+        lines += (f"in {now.name}, {clause}" for clause in self._history())
         if not now.ended:
             lines.append(f"{now.name} is {_state_text(now)}")
         elif wants_end and now.last_step > self.version.step:
@@ -58,11 +59,16 @@ class ExportedRun:
             "trainer": self.record.number if self.record else None,
             "step_offset": self.record.offset if self.record else 0,
             "finished": now.ended if now else None,
+            "changes": self._history(),
             "others": [
                 {"trainer": one.number, "finished": one.ended, "step": kept.step if kept else None}
                 for one, kept in others
             ],
         }
+
+    def _history(self) -> list[str]:
+        """The changes that the exported state has gone through."""
+        return self.record.up_to(self.version.step).history() if self.record else []
 
     def _now(self) -> Record | None:
         """The run as it is by now.  A checkpoint outside the history has only its own word."""

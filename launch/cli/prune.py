@@ -13,6 +13,8 @@ from ftrain.checkpoint.storage.versions import Survey, VersionStore, find_versio
 from ftrain.comms.errors import UsageError
 from ftrain.launch.common.checkpoints.checkpoint_location import open_place, store_text, survey_job
 from ftrain.launch.common.checkpoints.copied_runs import check_change
+from ftrain.launch.common.checkpoints.kept_runs import checkpoints_of, pins_of
+from ftrain.launch.common.checkpoints.saved_runs import SavedRuns, read_runs
 from ftrain.launch.common.output.formatting import size_text
 
 
@@ -26,6 +28,7 @@ class PruneRequest:
     pin: tuple[int, ...]
     unpin: tuple[int, ...]
     marked: bool = False  # also delete those that are unsound or set aside
+    runs: frozenset[int] = frozenset()  # also delete those of these earlier runs or trainers
 
 
 def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
@@ -34,12 +37,13 @@ def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
     Only published versions are touched, so a run may go on meanwhile; the newest version stays.
 
     Raises:
-        UsageError: there is nothing to do, or a step is unknown.
+        UsageError: there is nothing to do, or a step or a run is unknown.
         RunDirectoryError: something can't be deleted, there is no version, or ``place`` is a copy
             of the run that they belong to.
         ObjectStoreError: the store can't be used.
     """
-    if request.keep_last is None and not (request.pin or request.unpin or request.marked):
+    has_target = request.pin or request.unpin or request.marked or request.runs
+    if request.keep_last is None and not has_target:
         raise UsageError("say how many checkpoints to keep: --keep-last 3 (try it with --dry-run)")
     if request.keep_last is None and request.keep_every:
         raise UsageError("--keep-every is what to keep besides --keep-last: give that as well")
@@ -54,11 +58,16 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     pinned = set(store.pinned())
     pins = [(find_version(survey, store.name, step).key, True) for step in request.pin]
     pins += [(key, False) for step in request.unpin for key in _pinned_at(step, pinned, store.name)]
-    for key, wanted in pins:
+    runs = _earlier_runs(store, survey, request.runs)
+    of_runs = (pins_of(runs, request.runs) & pinned) - {key for key, _ in pins}
+    for key, wanted in (*pins, *((key, False) for key in of_runs)):
         (pinned.add if wanted else pinned.discard)(key)
         if not request.dry_run:
             store.pin(key, pinned=wanted)
     doomed = _to_delete(survey, request, frozenset(pinned))
+    doomed += [
+        one for one in checkpoints_of(survey, runs, request.runs, pinned) if one not in doomed
+    ]
     if doomed and not request.dry_run:
         store.remove(doomed)
     kept = [version.step for version in survey.versions if version not in doomed]
@@ -77,7 +86,7 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     print(f"checkpoints in {where}:")
     for version in doomed:
         print(f"step {version.step} {would}: {size_text(version.nbytes)}")
-    if request.keep_last is not None or request.marked:
+    if request.keep_last is not None or request.marked or request.runs:
         total = size_text(sum(version.nbytes for version in doomed))
         count = f"{len(doomed)} checkpoint{'s' if len(doomed) != 1 else ''}"
         print(f"{count} of {total} {would}; kept: {', '.join(map(str, kept)) or 'none'}")
@@ -85,6 +94,23 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     for (_, step), wanted in pins:
         print(f"step {step} {is_} {'pinned' if wanted else 'no longer pinned'}")
     return 0
+
+
+def _earlier_runs(
+    store: VersionStore, survey: Survey[PublishedVersion], numbers: Collection[int]
+) -> SavedRuns:
+    """The store's runs, if ``numbers`` names any; raises UsageError unless all are earlier ones."""
+    if not numbers:
+        return SavedRuns((), survey.versions)
+    runs = read_runs(store, survey)
+    earlier = runs.latest.keys() - {one.number for one in runs.records[-1:]}
+    if others := set(numbers) - earlier:
+        what = "is the newest" if min(others) in runs.latest else "is not"
+        raise UsageError(
+            f"run {min(others)} {what} in {store.name}: --runs takes the earlier runs that "
+            "`ftrain status` lists"
+        )
+    return runs
 
 
 def _pinned_at(step: int, pinned: Collection[VersionKey], name: str) -> list[VersionKey]:

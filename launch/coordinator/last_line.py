@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import CTRL_C, RankFailure
@@ -61,11 +61,29 @@ def left_behind_note(launch: LaunchSummary) -> str:
     return "".join(f". {text}" for text in notes if text)
 
 
+def refusal_lines(text: str, failures: Iterable[RankFailure]) -> str:
+    """A refusal ends with a command, so whatever follows it in ``text`` gets a line of its own."""
+    for cause in {one.cause for one in failures if one.refused}:
+        text = text.replace(f"{cause}; ", f"{cause}\n  ").replace(f"{cause}. ", f"{cause}\n  ")
+    return text
+
+
+def histories(launch: LaunchSummary) -> dict[str, str]:
+    """The changes that the launch's run, or each of its trainers, has continued through."""
+    newest = {one.data.run: one.data.history for one in launch.choices}
+    return {
+        f"trainer {run}" if len(newest) > 1 else "this run": history
+        for run, history in newest.items()
+        if history
+    }
+
+
 def _repeat(job: JobSpec, launch: LaunchSummary) -> str:
     """The end of the line of a launch that has only restored a result."""
     gaps = dict.fromkeys(one.data.uncompared for one in launch.choices)
     uncompared = "; not compared: ".join(filter(None, gaps))
-    return f"{unchecked_note(job.config, uncompared)}; {new_run_advice(job)}"
+    history = "".join(f"; in {name}, {text}" for name, text in histories(launch).items())
+    return f"{history}{unchecked_note(job.config, uncompared)}; {new_run_advice(job)}"
 
 
 def log_note(job: JobSpec, end: EndJob, failures: Mapping[int, tuple[int, RankFailure]]) -> str:

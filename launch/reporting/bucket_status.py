@@ -7,8 +7,6 @@ import time
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 
-from msgspec.structs import replace
-
 from ftrain.checkpoint.remote.ownership import OWNER_NAME
 from ftrain.checkpoint.remote.protocol.ownership import OwnerState
 from ftrain.checkpoint.remote.store import RemoteStore
@@ -18,11 +16,12 @@ from ftrain.launch.common.checkpoints.checkpoint_location import (
     open_place,
     place_text,
 )
+from ftrain.launch.common.checkpoints.kept_runs import KeptRuns, kept_runs
 from ftrain.launch.common.checkpoints.saved_runs import SavedRuns, read_runs, step_text
 from ftrain.launch.common.output.formatting import age_text
 from ftrain.launch.reporting.diagnosis import printable
 from ftrain.launch.reporting.hosts import RunState
-from ftrain.launch.reporting.trainers import TrainerStatus, trainer_lines, trainer_status
+from ftrain.launch.reporting.trainers import TrainerStatus, trainer_lines, trainer_status, with_pins
 
 
 class Ownership(StrEnum):
@@ -76,6 +75,7 @@ class BucketStatus:
     best_step: int | None  # the trainer's, as stored; None: the newest checkpoint names none
     has_best: bool  # whether that step has its checkpoint
     problems: tuple[str, ...]  # damage, and newer checkpoints that are not resumed
+    kept: KeptRuns | None = None  # the earlier runs' checkpoints
 
 
 def show_bucket_status(uri: str, *, as_json: bool) -> int:
@@ -103,7 +103,7 @@ def show_bucket_status(uri: str, *, as_json: bool) -> int:
         objects = {name: asdict(status) for name, (status, _) in shown.items()}
         print(json.dumps(objects if groups else objects[""], indent=2))
     else:
-        print(printable("\n".join(_text(*one) for one in shown.values())))
+        print(printable("\n".join(_text(*one, uri.rstrip("/")) for one in shown.values())))
     return 0 if any(status.running for status, _ in shown.values()) else 1
 
 
@@ -118,9 +118,7 @@ def _read(store: RemoteStore) -> tuple[BucketStatus, SavedRuns] | None:
     state = _STATES[owner.state] if owner else RunState.UNKNOWN
     newest = next(iter(survey.versions), None)
     # A pin is uploaded later than the record that names it, and the user may have removed it.
-    records = (
-        one if one.checkpoint in pinned else replace(one, checkpoint=None) for one in runs.records
-    )
+    records = with_pins(runs.records, pinned)
     status = BucketStatus(
         place=store.name,
         run_id=newest.manifest.run_id if newest else "",
@@ -134,6 +132,7 @@ def _read(store: RemoteStore) -> tuple[BucketStatus, SavedRuns] | None:
         best_step=newest.best_step if newest else None,
         has_best=newest is not None and survey.best_of(newest) is not None,
         problems=(*survey.problems, *map(str, survey.passed_over), *filter(None, [runs.problem])),
+        kept=kept_runs(survey, runs, pinned),
     )
     return status, runs
 
@@ -150,7 +149,7 @@ def _owner(store: RemoteStore) -> OwnerStatus | None:
     return OwnerStatus(state, record.holder.description, age_s)
 
 
-def _text(status: BucketStatus, runs: SavedRuns) -> str:
+def _text(status: BucketStatus, runs: SavedRuns, uri: str) -> str:
     state = "state unknown" if status.state is RunState.UNKNOWN else status.state
     lines = [f"{status.place}: {state}", str(status.owner or "no job has claimed the prefix")]
     if status.age_s is None:
@@ -164,4 +163,8 @@ def _text(status: BucketStatus, runs: SavedRuns) -> str:
             lines.append(f"best model: step {runs.own_best_step(newest)}, {kept}")
         if not runs.records:
             lines.append("whether the run has finished is not recorded")
-    return "\n".join((*lines, *trainer_lines(status.trainers), *status.problems))
+    lines += trainer_lines(status.trainers)
+    if status.kept is not None:
+        # The place's name lacks the options and credentials that the user has typed.
+        lines.append(status.kept.text(status.place if status.place.startswith(uri) else "URI"))
+    return "\n".join((*lines, *status.problems))

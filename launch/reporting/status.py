@@ -22,6 +22,7 @@ from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.messages import Mtbf, Repair
 from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
 from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
+from ftrain.launch.common.checkpoints.kept_runs import read_kept_runs
 from ftrain.launch.common.output.formatting import (
     age_text,
     count_text,
@@ -58,11 +59,12 @@ from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import (
     TrainerStatus,
+    records_of,
     step_numbers,
     step_text,
     trainer_at,
     trainer_lines,
-    trainers_of,
+    trainer_status,
 )
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
 from ftrain.runtime.extensions.experiment.new_runs import is_stopped_by_hand
@@ -235,6 +237,7 @@ class RunStatus:
     incidents: IncidentsStatus = field(default_factory=IncidentsStatus)
     watched: bool = False  # the newest launch only watches the job
     bad_hosts: tuple[BadHost, ...] = ()  # that the run remembers
+    changes: tuple[str, ...] = ()  # that the newest run has continued through, in words
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -264,20 +267,24 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
     over = not (hosts.alive or waits)
     watched = launch is not None and launch.account.watched
     protects = running and not watched
+    past = _past(path, code, launch) if over else None
+    records = records_of(path)
+    if past is not None and past.recorded:  # later steps are lost, or were rolled back
+        records = [one.up_to(past.durable_step) for one in records]
     return RunStatus(
         run_id=record.run_id,
         script=record.script,
         world_size=world_size,
         running=running,
         nodes=nodes,
-        past=_past(path, code, launch) if over else None,
+        past=past,
         saved=SavedStatus.of(summary, time.time()) if protects else SavedStatus(),
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
         protection=protection_status(nodes, summary) if protects else ProtectionStatus(),
         waits=waits,
         lapses=open_lapses(nodes, summary),
         diloco=read_diloco([path]),
-        trainers=trainers_of(path),
+        trainers=tuple(map(trainer_status, records)) if len(records) > 1 else (),
         state=hosts.state if running or over else RunState.WAITING,
         reason=hosts.doubt or reason if over else "",
         coordinator_up=hosts.coordinator_up,
@@ -286,6 +293,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         incidents=IncidentsStatus.of(summary, launch),
         watched=watched,
         bad_hosts=read_bad_hosts(path).current(time.time()),
+        changes=tuple(records[-1].history()) if records else (),
     )
 
 
@@ -347,8 +355,9 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
     something runs, 1 nothing is known to."""
     groups = group_directories(Path(run_dir))
     found = {path.name: read_status(path) for path in groups or [Path(run_dir)]}
+    kept = {path.name: read_kept_runs(path) for path in groups or [Path(run_dir)]}
     if as_json:
-        objects = {name: asdict(status) for name, status in found.items()}
+        objects = {name: {**asdict(status), "kept": kept[name]} for name, status in found.items()}
         json.dump(
             objects if groups else next(iter(objects.values())),
             sys.stdout,
@@ -361,6 +370,8 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
             if groups:
                 print(f"{name}: ", end="")
             print(status_text(status, single_job=len(found) == 1))
+            if (earlier := kept[name]) is not None:
+                print(earlier.text(os.path.join(run_dir, name) if groups else run_dir))
         if diloco := read_diloco(groups or [Path(run_dir)]):
             print(diloco_text(diloco))
         if groups and any(status.past is None for status in found.values()):
@@ -539,6 +550,8 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         head += f"{_ONLY_WATCHED}\n"
     lapses = map(step_numbers(status.trainers).convert, map(lapse_text, status.lapses))
     lines = (*status.diagnosis.lines(), *lapses, *trainer_lines(status.trainers))
+    if not status.trainers:
+        lines += tuple(f"in this run, {clause}" for clause in status.changes)
     lines += tuple(map(one_line, status.restart_obstacles))
     lines += tuple(_bad_host_lines(status.bad_hosts, time.time()))
     findings = "".join(f"\n{line}" for line in lines)

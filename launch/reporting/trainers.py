@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from ftrain.checkpoint.protocol.retention import VersionKey
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import briefly
 from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
+from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
 from ftrain.launch.common.output.step_numbers import StepNumbers
-from ftrain.runtime.extensions.experiment.records import Record, several_trainers
+from ftrain.runtime.extensions.experiment.records import Record, read_trainers
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +30,7 @@ class TrainerStatus:
     finished: bool
     checkpoint_step: int  # of its pinned checkpoint; -1: none
     step_offset: int = 0  # the run's step minus its own
+    changes: tuple[str, ...] = ()  # that it has continued through, in words
 
     @property
     def short_name(self) -> str:
@@ -46,8 +52,11 @@ class TrainerStatus:
 
 
 def trainer_lines(trainers: Sequence[TrainerStatus]) -> list[str]:
-    """One line for each run or trainer, about its newest steps."""
-    return list(map(str, {one.number: one for one in trainers}.values()))
+    """A line for each run or trainer, about its newest steps, and one for each of its changes."""
+    lines = []
+    for one in {one.number: one for one in trainers}.values():
+        lines += [str(one), *(f"  {clause}" for clause in one.changes)]
+    return lines
 
 
 def trainer_at(trainers: Sequence[TrainerStatus], step: int) -> TrainerStatus | None:
@@ -74,11 +83,25 @@ def read_step_numbers(run_dir: str) -> StepNumbers:
 
 def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
     """The directory's runs and trainers, oldest first; empty if it has only one."""
+    records = records_of(run_dir)
+    return tuple(map(trainer_status, records)) if len(records) > 1 else ()
+
+
+def records_of(run_dir: Path) -> list[Record]:
+    """The directory's records, oldest first, without the pins that the user has removed."""
     try:
-        records = several_trainers(versions_folder(run_dir))
+        store = DurableStore(versions_folder(run_dir))
+        records = read_trainers(store.directory)
+        # A job that uploads directly has its pins in the bucket.
+        is_local = len(records) > 1 and read_in_bucket(store.directory) is None
+        return with_pins(records, store.pinned()) if is_local else records
     except FtrainError:
-        return ()  # never launched, or another user's
-    return tuple(map(trainer_status, records))
+        return []  # never launched, or another user's
+
+
+def with_pins(records: Iterable[Record], pinned: Collection[VersionKey]) -> list[Record]:
+    """The records, with only those of their checkpoints that are ``pinned``."""
+    return [one if one.checkpoint in pinned else replace(one, checkpoint=None) for one in records]
 
 
 def trainer_status(record: Record) -> TrainerStatus:
@@ -92,4 +115,5 @@ def trainer_status(record: Record) -> TrainerStatus:
         record.ended,
         record.checkpoint[1] if record.checkpoint else -1,
         record.offset,
+        tuple(record.history()),
     )

@@ -27,6 +27,7 @@ import ftrain
 from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, launch_context, rank_environment, variable
 from ftrain.comms.errors import (
+    LaunchRefusedError,
     MemoryShortError,
     NewStartError,
     NoSnapshotsError,
@@ -245,6 +246,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head = "started_over", str(error)
     elif isinstance(error, ResizeError):
         kind, head = "resize", str(error)
+    elif isinstance(error, LaunchRefusedError):
+        kind, head = "usage", str(error)
     elif isinstance(error, _MISTAKES):
         kind, head = "usage", f"{error}{_place(_without_bootstrap(error.__traceback__))}"
     elif isinstance(error, SuspectError):
@@ -267,6 +270,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         more["transient"] = transient
     elif isinstance(error, NewStartError):
         more["request"] = msgspec.to_builtins(error.request)
+    elif isinstance(error, LaunchRefusedError):
+        more["refused"] = True
     if not _write_record(error_file, head, kind, text, **more):
         sys.stderr.write(text)  # better twice on the terminal than nowhere
 
@@ -349,6 +354,7 @@ class RankError:
     request: StartRequest | None = None  # likewise
     transient: bool = False  # likewise
     samples: str = field(default="", kw_only=True)  # likewise
+    refused: bool = field(default=False, kw_only=True)  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -372,6 +378,7 @@ def read_error_file(path: str) -> RankError:
             msgspec.convert(extra.get("request"), StartRequest | None),
             bool(extra.get("transient")),
             samples=str(extra.get("samples", "")),
+            refused=bool(extra.get("refused")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

@@ -123,10 +123,11 @@ class Generation:
             owner.opened()
         # The script may catch it, and then no agent ends the others' wait.
         except BaseException as error:
-            if isinstance(error, StateError):
-                error.args = (owner.restore_failed(error),)
+            told = owner.restore_failed(error) if isinstance(error, StateError) else error
             barrier.release(*Point)
-            raise
+            if told is error:
+                raise
+            raise told from error.__cause__
         if small is not None:
             barrier.wait(Point.LOADED)
             with waiting():

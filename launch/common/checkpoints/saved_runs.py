@@ -130,5 +130,5 @@ def _merged(listed: Sequence[Record], own: Sequence[Record], step: int) -> list[
 
 
 def _up_to(records: Sequence[Record], step: int) -> tuple[Record, ...]:
-    """Without the ends after ``step``, which were rolled back or are in no checkpoint."""
-    return tuple(reopened(one) if one.last_step > step else one for one in records)
+    """Without the ends and changes after ``step``, which were rolled back or are not saved."""
+    return tuple((reopened(one) if one.last_step > step else one).up_to(step) for one in records)

@@ -79,9 +79,10 @@ class Incidents(JobFeature):
         self._checked.flush("the job ended first")
 
     def on_end(self, end: EndJob) -> None:
-        """Log an incident that has ended with the job."""
+        """Log an incident that has ended with the job.  A refused launch has had none."""
         job = self._job
-        if (incident := job.machine.hard.incident) is None:
+        incident = job.machine.hard.incident
+        if incident is None or incident.is_refusal:
             return
         self.after_input()
         lost_s = (time.monotonic_ns() - self.heard_ns) / 1e9

@@ -5,8 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
+from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.common.checkpoints.kept_runs import read_kept_runs
 from ftrain.launch.common.run_files.user_requests import USER_STOP
 from ftrain.launch.coordinator.features.bad_hosts import JobBadHosts
 from ftrain.launch.coordinator.features.base import EffectHandlers, JobFeature
@@ -14,7 +18,13 @@ from ftrain.launch.coordinator.features.first_cause import FirstCause
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.records import RunRecords
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
-from ftrain.launch.coordinator.last_line import last_line, left_behind_note, log_note
+from ftrain.launch.coordinator.last_line import (
+    histories,
+    last_line,
+    left_behind_note,
+    log_note,
+    refusal_lines,
+)
 from ftrain.launch.coordinator.remedies import refusal_note, remedy_note
 from ftrain.launch.reporting.incidents import complete_at
 from ftrain.recovery.protocol.membership.effects import EndJob
@@ -25,6 +35,8 @@ from ftrain.recovery.protocol.membership.records import (
     EXIT_STOPPED,
     failure_repeats,
 )
+
+_KEPT_TIMEOUT_S = 2.0  # a line of advice is not worth waiting for a stalled file system
 
 
 class LaunchEnd(JobFeature):
@@ -85,14 +97,16 @@ class LaunchEnd(JobFeature):
         if not code and complete_at(account):
             job.log.steps.keep(text)
         failures = job.features[FirstCause].newest_failures
+        is_refused = hard.incident is not None and hard.incident.is_refusal
         text += remedy_note(job.spec.config, end, failures)
-        if code and hard.durable is None and not is_amended:
+        if code and hard.durable is None and not (is_amended or is_refused):
             text += refusal_note(job.spec.command.without_attach, failures)
         text += log_note(job.spec, end, failures)
         text += left_behind_note(job.log.summary)
         if hard.ends_on_hardware:
             text += job.features[JobBadHosts].end_note()
-        summary = self._summary()
+        text = refusal_lines(text, (one for _, one in failures.values()))
+        summary = self._summary(await self._commands(code))
         if code != EXIT_FORCED and (lost := await job.directories.end_text(hard.durable)):
             # After EXIT_SAVED a scheduler would run the job again, although it can't resume.
             code = EXIT_FAILED
@@ -102,7 +116,8 @@ class LaunchEnd(JobFeature):
             job.log.announce(Notice("info", text, {}))
         helped = job.spec.asks_for_help and not (end.exit_code or account.step)
         complete = not (end.exit_code or account.incidents) and complete_at(account)
-        if not (complete or helped):
+        has_not_run = is_refused and not (account.running_s or account.incidents)
+        if not (complete or helped or has_not_run):
             job.log.announce(summary)
         # This follows the summary, because users and schedulers look at the last line.
         if failed:
@@ -124,7 +139,20 @@ class LaunchEnd(JobFeature):
             last.data["repeats"] = True
         await job.log.announce_last(last, job.log.files)
 
-    def _summary(self) -> Notice:
+    async def _commands(self, code: int) -> list[str]:
+        """The summary's last lines: how to free the earlier runs, or to leave a changed one."""
+        run_dir = self._job.spec.run_dir
+        choices = [one.data for one in self._job.log.summary.choices]
+        lines = []
+        if code != EXIT_FORCED and any(one.outcome == "new" for one in choices):
+            read = partial(read_kept_runs, Path(run_dir))
+            if kept := await off_loop(briefly, read, None, _KEPT_TIMEOUT_S):
+                lines.append(kept.text(run_dir))
+        if how := next((one.new_run for one in choices if one.new_run), ""):
+            lines.append(f"for a new run from step 0: {how}")
+        return lines
+
+    def _summary(self, commands: Sequence[str]) -> Notice:
         account = self._job.log.summary.account
         numbers = self._job.log.steps.numbers
         # The offset is unknown if the ranks were refused or stopped before their restore.
@@ -134,4 +162,8 @@ class LaunchEnd(JobFeature):
         restarts = max(0, self._job.machine.hard.restarts - 1)
         rows = account.rows(now_s, restarts, numbers)
         text = account.brief(now_s, restarts, self._job.spec.run_dir, numbers)
+        changes = histories(self._job.log.summary)
+        rows |= changes
+        lines = (*(f"in {name}, {history}" for name, history in changes.items()), *commands)
+        text = "\n  ".join((text, *lines))
         return Notice("summary", text, {"rows": rows, "counted_step": account.counted_step})

@@ -10,6 +10,7 @@ from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.coordinator.features.own_checkpoints import first_start_notice
 from ftrain.launch.reporting.incidents import begins
 from ftrain.recovery.protocol.membership.transitions import Phase
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.unchecked import unchecked_note
 
 
@@ -27,11 +28,24 @@ class LaunchStart(JobFeature):
             start = "starts from the script's own checkpoint"
         elif job.spec.config.launch.run == "continue" and formation.restore.version is None:
             start = f"--continue has found no saved run, so this one {start}"
-        elif start.startswith("found") and job.log.steps.numbers.has_several:
-            start += ", which is the newest of several runs"
+        elif start.startswith("found the checkpoint"):
+            start = self._found(start, formation)
         start += unchecked_note(job.spec.config)
         job.log.announce(Notice("info", f"ftrain: run directory {job.spec.run_dir}; {start}", {}))
         job.features[JobInterval].give_advice()
+
+    def _found(self, text: str, formation: Formation) -> str:
+        """Only the ranks can tell whether the launch continues a saved run, so promise nothing."""
+        config = self._job.spec.config
+        has_several = self._job.log.steps.numbers.has_several
+        text = "found several saved runs" if has_several else text
+        version = formation.restore.version
+        is_compared = FINGERPRINTS.key not in config.launch.disabled_features
+        is_open = config.launch.run == "auto" and not config.fleet.coordinator
+        if not (is_compared and is_open and version and version.step):
+            return text
+        which = "one" if has_several else "it"
+        return f"{text}; whether to continue {which} is decided once the script is set up"
 
     def on_phase(self) -> None:
         """Log the first step, if every rank has done one and the log does not have it."""

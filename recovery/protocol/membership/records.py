@@ -46,6 +46,11 @@ class OpenIncident:
     recomputed: int = 0
     samples_lost: int = 0
 
+    @property
+    def is_refusal(self) -> bool:
+        """Whether nothing has failed, except that the ranks have refused the launch."""
+        return Trouble(self.failures, self.nodes).is_refusal
+
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
         """A copy with later failures added: the first report seldom names the root cause."""
         known = Trouble(self.failures, self.nodes).joined(trouble).located(places)

@@ -60,6 +60,12 @@ class Trouble:
         return Trouble(tuple(f for f in found if f.cause == first[f.kind]))
 
     @property
+    def is_refusal(self) -> bool:
+        """Whether nothing has failed, except that the ranks have refused the launch."""
+        telling = self.telling()
+        return bool(telling) and not telling.nodes and all(f.refused for f in telling.failures)
+
+    @property
     def exit_code(self) -> int:
         """The exit code of a job that ends because of :meth:`mistakes`."""
         return 2 if any(f.kind == FailureKind.USAGE for f in self.failures) else 1
@@ -93,7 +99,7 @@ class Trouble:
         telling = self.telling().located(places)
         ranks: dict[str, dict[tuple[int, int], None]] = {}  # rank and node, in order, each once
         for f in telling.failures:
-            if f.job_wide:  # its cause names the ranks
+            if f.job_wide or f.refused:  # its cause names the ranks, or is about none
                 ranks.setdefault(f.cause, {})
                 continue
             what = (

@@ -18,6 +18,7 @@ Deciding:
 - ``choice.py``: applies the rules to a directory's records, on rank 0.
 - ``new_runs.py``: the runs that a launch with ``--new`` still continues.
 - ``messages.py``: what the user is told.
+- ``wording.py``: the differences in the user's words, for those lines and the run's history.
 
 Carrying the choice out:
 

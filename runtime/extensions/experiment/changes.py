@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, repeat
 from numbers import Real
 from typing import Any
 
@@ -46,6 +47,7 @@ _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
 # The saved random state, data position and step replace these.
 _REPLACED = (SEED, "Session.seed", START_STEP)
 _DATA = ("trainer.train_dataset", "data.dataset")  # a list of samples is compared as data
+_LIMIT = "the limit"
 _TYPED_SEEDS = range(10**6)
 _CLOCK_MODULI = (10**4, 2**16, 10**5, 10**6)  # as in int(time.time()) % 10000
 _CLOCK_SEED_MIN = 100
@@ -202,9 +204,9 @@ def changes_of(
         loop=_first_change(before.loop, now.loop),
         trainer=_was("the trainer", before.trainer, now.trainer),
         layers="" if libraries else _swapped_class(found),
-        model="the model's parameters or their shapes" if now.topology and is_other_model else "",
+        model="the model has other parameters or shapes" * bool(now.topology and is_other_model),
         output=output,
-        limits=_limit_text(limits),
+        limits=_limit_difference(before, now, situation, of_loop) if limits else None,
         libraries=libraries,
         **_data_changes(before, now),
     )
@@ -365,15 +367,24 @@ def _limit_change(limits: _Limits) -> Limit:
     return Limit.HIGHER if is_higher else Limit.LOWER
 
 
-def _limit_text(limits: _Limits) -> str:
-    if not limits:
-        return ""
-    before, after = (
-        " or ".join(dict.fromkeys(f"{one:.12g}" for one in side if one is not None)) or "not set"
-        for side in zip(*limits, strict=True)
-    )
-    is_other_unit = len(limits) > 1 and all(None in pair for pair in limits)
-    return f"the limit is {after}, and was {before}" + " in another unit" * is_other_unit
+def _limit_difference(
+    saved: Identity, now: Identity, situation: Situation, of_loop: Sequence[Difference]
+) -> Difference:
+    """The limits that differ, under the names that the user knows."""
+    names = chain(situation.limit_names, repeat(_LIMIT))
+    pairs = zip(map(_number_text, saved.limits), map(_number_text, now.limits), strict=False)
+    found = [Difference(name, *pair) for pair, name in zip(pairs, names, strict=False)]
+    found = [one for one in found if one.before != one.after]
+    if len(found) <= 1:
+        return (found or [one for one in of_loop if one.is_limit])[0]
+    # As max_steps in place of num_train_epochs.
+    before = " or ".join(f"{one.name}={one.before}" for one in found if one.before)
+    after = " or ".join(f"{one.name}={one.after}" for one in found if one.after)
+    return Difference(_LIMIT, before or None, after or None)
+
+
+def _number_text(limit: float | None) -> str | None:
+    return None if limit is None else f"{limit:.17g}" if limit % 1 == 0 else str(limit)
 
 
 def _is_of_schedule(one: Difference, now: Identity) -> bool:

@@ -27,13 +27,13 @@ from ftrain.comms.protocol.messages import ChoiceReport, StartRequest
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import is_on
-from ftrain.runtime.extensions.experiment import messages
+from ftrain.runtime.extensions.experiment import messages, wording
 from ftrain.runtime.extensions.experiment.facts import Facts, Folder, Limit, Situation
 from ftrain.runtime.extensions.experiment.new_runs import RunEnd, open_token, read_end
 from ftrain.runtime.extensions.experiment.outputs import Outputs
 from ftrain.runtime.extensions.experiment.place import folder_change
 from ftrain.runtime.extensions.experiment.program import History, TrainerCall
-from ftrain.runtime.extensions.experiment.records import Identity, Record
+from ftrain.runtime.extensions.experiment.records import Identity, PastChange, Record
 from ftrain.runtime.extensions.experiment.rules import (
     HAS_NEW,
     OTHER,
@@ -46,6 +46,7 @@ from ftrain.runtime.extensions.experiment.rules import (
 from ftrain.runtime.script.generated import command_digests, is_same_command, job_ids
 
 _REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
+_SESSION_LIMITS = ("total_steps", "total_updates", "the number of epochs")
 _IMPORTS_S = 60  # that a script without the launcher may have run before it imported ftrain
 _IMPORTED_NS = time.monotonic_ns()
 
@@ -70,6 +71,7 @@ class Choice(msgspec.Struct, frozen=True):
     folder: str = ""  # where a finished trainer's output is
     branch: int = 0  # the number under which it goes on, so that the run's own state is kept
     applied: tuple[str, ...] = ()  # values of objects that the script's replace after the restore
+    change: PastChange | None = None  # with which the run trains on, for its history
 
     refusal: str = ""
     request: StartRequest | None = None  # the script has to start again, with this
@@ -124,8 +126,18 @@ def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
         joining=bool(config.fleet.coordinator and not config.fleet.directory),
         job_ids=job_ids(),
         arguments=tuple(sys.argv[1:]),
+        program=command_of(environment).program,
+        limit_names=call.limit_names if call.name else _SESSION_LIMITS,
         set_up_s=range(now_s - 2 - (time.monotonic_ns() - began_ns) // 10**9, now_s),
     )
+
+
+def _trains_with_change(facts: Facts) -> bool:
+    """Whether the launch's differences reach a step.  A running fleet's own values apply."""
+    situation = facts.situation
+    has_no_step = situation.steps_left is not None and situation.steps_left <= 0
+    is_idle = facts.finished or has_no_step or facts.changes.limit is Limit.ZERO
+    return not (is_idle or situation.trains is False or situation.restart or situation.joining)
 
 
 class Chooser:
@@ -328,10 +340,13 @@ class Chooser:
         finished = facts.finished and not (environment.config.fleet.coordinator and self._call.name)
         text = messages.continues(environment, facts, step, self._source_text(record, path))
         left_behind = self._left_behind(record) or self._passed_over(facts)
-        report = ChoiceReport("continued", record.number, left_behind)
+        change = wording.past_change(facts, step) if step and _trains_with_change(facts) else None
+        report = messages.report_of(environment, record.with_change(change), is_new=bool(change))
+        report = changed(report, left_behind=left_behind)
         if finished:
             text = messages.restored(environment, facts, step, several=self._next_number > 2)
-            report = ChoiceReport("restored", record.number, "", facts.changes.uncompared)
+            uncompared = facts.changes.uncompared
+            report = changed(report, outcome="restored", left_behind="", uncompared=uncompared)
         if facts.situation.restart and not path:
             text = ""
         # Another folder may be another experiment's after all, so the run stays as it is.
@@ -346,6 +361,7 @@ class Chooser:
             folder=output.located(record.identity.output, self._now.output) if output else "",
             branch=self._next_number * (branches and not facts.situation.run.isdigit()),
             applied=self._applied(facts),
+            change=change,
             text=". ".join(filter(None, (text, report.left_behind))),
             report=report,
             next_number=self._next_number * self._can_restart,
@@ -376,12 +392,12 @@ class Chooser:
         if obstacle := self._obstacle():
             if facts is not None and facts.changes.texts() and not facts.asks_new:
                 return self._refusal(facts, obstacle)
-            how = messages.new_run(self._environment, in_full=True)
-            return Choice(refusal=f"{record.name} can't start, because {obstacle}: {how}")
+            text = f"{record.name} can't start, because {obstacle}"
+            return Choice(refusal=messages.with_new_run(self._environment, text))
         left_behind = self._left_behind(record) if why else ""
         text = messages.starts(record, why, from_checkpoint=self._call.from_checkpoint)
         is_kept = bool(why) and number == self._next_number
-        text += f". {left_behind}" if left_behind else ". The saved state is kept" * is_kept
+        text += f". {left_behind}" if left_behind else ". Earlier runs are kept" * is_kept
         report = ChoiceReport("new", number, left_behind)
         return self._with_history(Choice(Source.NONE, number, text=text, report=report), None)
 

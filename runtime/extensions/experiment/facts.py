@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 
@@ -10,7 +9,6 @@ from ftrain.runtime.extensions.experiment.differences import CALLBACK, Differenc
 from ftrain.runtime.extensions.experiment.records import Identity, Record
 
 _NAMES_SHOWN = 2
-_CHANGES_SHOWN = 3
 
 
 class Origin(Enum):
@@ -85,7 +83,7 @@ class Changes:
     data: str = ""  # by a few samples
     content: str = ""  # of the data, if those are the same
     output: str = ""  # describes ``folder``
-    limits: str = ""  # describes ``limit``
+    limits: Difference | None = None  # describes ``limit``
     libraries: str = ""
     gone: str = ""  # output of a finished trainer
     uncompared: str = ""  # what may differ without being seen
@@ -115,15 +113,6 @@ class Changes:
         )
         return [str(one) for one in found if one]
 
-    def __str__(self) -> str:
-        return first_few(self.texts())
-
-
-def first_few(texts: Sequence[str]) -> str:
-    """As many of the ``texts`` as one line can take."""
-    more = len(texts) - _CHANGES_SHOWN
-    return "; ".join(texts[:_CHANGES_SHOWN]) + f"; and {more} more" * (more > 0)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Situation:
@@ -150,6 +139,8 @@ class Situation:
     joining: bool = False  # a replica group joins a running fleet, whose values apply
     job_ids: tuple[str, ...] = ()
     arguments: tuple[str, ...] = ()  # the script's
+    program: str = ""  # the script and those, as typed and without secrets; "": not known
+    limit_names: tuple[str, ...] = ()  # the user's, for ``Identity.limits``
     set_up_s: range = range(0)  # the Unix seconds in which the script may have read the clock
     repeats_time: bool = False  # ftrain has given the script the time that its folder is named for
 

@@ -7,13 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.protocol.messages import ChoiceReport
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.unchecked import unchecked_note
-from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, OtherWeights
+from ftrain.runtime.extensions.experiment.facts import Facts, Limit, OtherWeights
 from ftrain.runtime.extensions.experiment.records import Record
-from ftrain.runtime.extensions.experiment.rules import UNCLEAR
+from ftrain.runtime.extensions.experiment.rules import LACKS_OUTPUT, UNCLEAR
+from ftrain.runtime.extensions.experiment.wording import although, what_differs, worth_naming
 
 COMPLETE = "that training is complete, so it would only return that result"
+_ELSEWHERE = "it has another output folder than {run}, which has finished"
 _UNCHECKED = f"launch.disabled_features=[{FINGERPRINTS.key}]"
 _OVERRIDE = "checkpoint.override_hyperparameters=true"
 _KEYS = {"--new": "launch.run=new", "--continue": "launch.run=continue"}
@@ -29,18 +32,24 @@ def _adding(environment: RankEnvironment, *options: str) -> str:
     return f"add {' '.join(options)}"
 
 
-def _command(environment: RankEnvironment, *options: str) -> str:
-    """This launch's command with these options, or else how to give them."""
+def _typed(environment: RankEnvironment, *options: str) -> str:
+    """This launch's command with these options; "" if it is not known."""
     context = environment.monitor
-    typed = context.command.with_options(" ".join(options)) if context else ""
-    return f"run `{typed}`" if typed else _adding(environment, *options)
+    return context.command.with_options(" ".join(options)) if context else ""
 
 
-def new_run(environment: RankEnvironment, *, in_full: bool = False) -> str:
-    """How to start from step 0, ``in_full`` as a command.  A fleet needs other directories."""
+def _way_out(environment: RankEnvironment, purpose: str, *options: str) -> str:
+    """The lines of a refusal that say how to reach a ``purpose``.  The command has its own."""
+    if typed := _typed(environment, *options):
+        return f"\n  To {purpose}:\n    {typed}"
+    return f"\n  To {purpose}, {_adding(environment, *options)}"
+
+
+def new_run(environment: RankEnvironment) -> str:
+    """How to start from step 0.  A fleet needs other directories."""
     config = environment.config.checkpoint
     if not environment.config.fleet.coordinator:
-        return (_command if in_full else _adding)(environment, "--new")
+        return _adding(environment, "--new")
     places = ["--run-dir"]
     if config.dir and not Path(config.dir).is_relative_to(environment.run_dir):
         places.append("checkpoint.dir")
@@ -55,19 +64,35 @@ def new_run(environment: RankEnvironment, *, in_full: bool = False) -> str:
 def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: bool = True) -> str:
     """Why the launch neither continues a run nor leaves it, and the commands that do either."""
     record = facts.record
-    named = _command(environment, f"launch.run={record.number}", _OVERRIDE)
-    how = _command(environment, "--continue") if newest else named
-    go_on = f"To continue that run with this launch's values, {how}"
-    if facts.has_no_step_for_edit:
-        go_on = f"To train on, raise the limit. To get that run's state all the same, {named}"
+    named = f"launch.run={record.number}", _OVERRIDE
     if facts.other_meaning:
-        unchecked = _command(environment, f"'{_UNCHECKED}'" if environment.monitor else _UNCHECKED)
-        go_on = f"To continue that run, undo the edit, or else {unchecked}"
-    return (
-        f"{record.name} in {environment.run_dir} has trained something else: {facts.changes}. This "
-        f"launch is refused, because {reason}. {go_on}. To start a new run from step 0, "
-        f"{new_run(environment, in_full=True)}"
-    )
+        unchecked = f"'{_UNCHECKED}'" if environment.monitor else _UNCHECKED
+        go_on = "\n  To continue that run, undo the edit."
+        go_on += _way_out(environment, "continue it with the edit, unchecked", unchecked)
+    elif facts.has_no_step_for_edit:
+        go_on = "\n  To train on, raise the limit."
+        go_on += _way_out(environment, "get that run's state all the same", *named)
+    else:
+        options = ("--continue",) if newest else named
+        go_on = _way_out(environment, "continue that run with this launch's values", *options)
+    # The launcher has named the run directory already.
+    where = "" if environment.monitor else f" in {environment.run_dir}"
+    differs = f"\n  It differs from {record.name}{where}: {what_differs(facts)}"
+    return with_new_run(environment, f"this launch is refused, because {reason}.{differs}{go_on}")
+
+
+def does_not_fit(environment: RankEnvironment, error: Exception) -> str:
+    """The refusal of a launch whose restore has raised this ``error``."""
+    reason = "the saved state does not fit it"
+    return with_new_run(environment, f"this launch is refused, because {reason}.\n  {error}")
+
+
+def with_new_run(environment: RankEnvironment, text: str) -> str:
+    """The ``text`` of a refusal, followed by how to start a new run."""
+    purpose = "start a new run from step 0"
+    if environment.config.fleet.coordinator:
+        return f"{text}\n  To {purpose}, {new_run(environment)}"
+    return text + _way_out(environment, purpose, "--new")
 
 
 def cannot_leave(facts: Facts) -> str:
@@ -90,17 +115,27 @@ def no_such_run(environment: RankEnvironment, saved: list[Record]) -> str:
 def starts(record: Record, why: str, *, from_checkpoint: bool) -> str:
     """A Session or trainer gets no saved state.  ``why`` is empty for a program's next trainer."""
     where = "from the trainer's own checkpoint" if from_checkpoint else "at step 0"
-    is_one_of_several = record.identity.loop or record.identity.position
-    start = (
-        f"{record.name} starts" if is_one_of_several or not why else "this launch starts a new run"
-    )
+    is_named = record.is_one_of_several or not why
+    start = f"{record.name} starts" if is_named else "this launch starts a new run"
     return f"{start} {where}" + f", because {why}" * bool(why)
 
 
 def why_new(facts: Facts, reason: str) -> str:
     """The ``reason`` of the rule that starts a new run, with the differences that it is about."""
+    if reason == LACKS_OUTPUT and not facts.changes.gone:
+        reason = _ELSEWHERE
     text = reason.replace("{run}", facts.record.name)
-    return text if facts.asks_new or not facts.changes.texts() else f"{text}: {facts.changes}"
+    differs = "" if facts.asks_new else what_differs(facts)
+    return f"{text}: {differs}" if differs else text
+
+
+def report_of(environment: RankEnvironment, record: Record, *, is_new: bool) -> ChoiceReport:
+    """For the launch's last lines: it continues ``record``, whose last change ``is_new``."""
+    in_fleet = environment.config.fleet.coordinator
+    command = ("" if in_fleet else _typed(environment, "--new")) or new_run(environment)
+    return ChoiceReport(
+        "continued", record.number, history=record.brief_history(), new_run=command * is_new
+    )
 
 
 def left_behind(environment: RankEnvironment, record: Record, step: int) -> str:
@@ -120,14 +155,17 @@ def continues(environment: RankEnvironment, facts: Facts, step: int, source: str
 
     Without a ``source``, another line has named it, and this one is empty if it adds nothing.
     """
-    changes, kept = _worth_naming(facts), "weights, random state and data position"
+    changes, kept = worth_naming(facts), "weights, random state and data position"
     if environment.config.checkpoint.data_stage and changes.data:  # another line is about the data
         changes, kept = replace(changes, data=""), "weights and random state"
     text = f"resumes at step {step} from {source}" if source else "this launch continues the run"
+    # Under the launcher, the launch's last lines have the history.
+    history = "" if environment.context else facts.record.brief_history()
     if not changes.texts():
-        return text if source else ""
+        return f"{text}; {history}" if history else text if source else ""
     values = " and this launch's values" if facts.asks_to_continue and changes.ignored else ""
-    text += f", with its {kept}{values}, although {changes}"
+    text += f", with its {kept}{values}{although(facts, changes)}"
+    text += f". Before that, {history}" * bool(history)
     if changes.limit is Limit.HIGHER and changes.new_schedule:
         text += f". The first {step} steps have followed the schedule for the old limit"
     return f"{text}. To start from step 0, {new_run(environment)}"
@@ -144,33 +182,27 @@ def restored(
     environment: RankEnvironment, facts: Facts, step: int, *, several: bool = False
 ) -> str:
     """The launch gets the result of a finished run, perhaps one of ``several``."""
-    changes, record = _worth_naming(facts), facts.record
+    changes, record = worth_naming(facts), facts.record
     text = f"already complete at step {step}, so no step is left to train"
     if environment.context is not None:  # the launch's last line says that
         text = f"training has already ended, at step {step}"
     if several or record.identity.loop:
         text = f"{record.name}: {text}"
-    text += ". This launch gets that result" + f", although {changes}" * bool(changes.texts())
+    text += f". This launch gets that result{although(facts, changes)}"
+    if environment.context is None and record.changes:
+        text += f"; {record.brief_history()}"
     text += unchecked_note(environment.config, changes.uncompared)
     return f"{text}. To train from step 0, {new_run(environment)}"
 
 
 def without_loop(environment: RankEnvironment, facts: Facts, step: int) -> str:
     """A script has got a run's state and has not trained; "" if that needs no line."""
-    if not (changes := _worth_naming(facts)).texts():
+    if not (differs := what_differs(facts, worth_naming(facts))):
         return ""
     return (
         f"this launch has got the state of step {step}, although it differs from the saved run: "
-        f"{changes}. To start from step 0, {new_run(environment)}"
+        f"{differs}. To start from step 0, {new_run(environment)}"
     )
-
-
-def _worth_naming(facts: Facts) -> Changes:
-    """Without the weights that are only random, and those that have a message of their own."""
-    changes = facts.changes
-    is_named = changes.trainable.loaded or facts.unknown_weights
-    trainable = changes.trainable if is_named else OtherWeights()
-    return replace(changes, frozen=OtherWeights(), trainable=trainable)
 
 
 def frozen_replaced(environment: RankEnvironment, frozen: OtherWeights) -> str:

@@ -113,7 +113,12 @@ class ExperimentObserver(StepObserver):
         """The run continues."""
         self._mute("step_began")
         experiment = self._experiment
-        if not experiment.confirm(trains=True):
+        is_continued = experiment.confirm(trains=True)
+        if self._run.data.dataset_changed:
+            experiment.record_other_data()
+        if not is_continued:
+            if experiment.record.changes:  # the last one may have shown only now
+                self._write(experiment.record)
             return
         fix_fault_offset(self._page)
         if experiment.follows_another and self._generation.environment.rank == 0:

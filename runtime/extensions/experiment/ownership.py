@@ -26,6 +26,7 @@ from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import (
     CorruptionError,
+    LaunchRefusedError,
     NewStartError,
     PeerLostError,
     RestoreError,
@@ -51,7 +52,7 @@ from ftrain.runtime.extensions.experiment.comparison import Comparison
 from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, Situation
 from ftrain.runtime.extensions.experiment.new_values import NewValues
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
-from ftrain.runtime.extensions.experiment.records import Identity, Record
+from ftrain.runtime.extensions.experiment.records import OTHER_DATA, Identity, PastChange, Record
 from ftrain.runtime.extensions.experiment.rules import (
     FINISHED_OTHERWISE,
     IGNORED,
@@ -124,7 +125,6 @@ class Experiment(Owner):
         self.choice: Choice | None = None
         self._is_open = False
         self._is_spare = context is not None and context.formation.standby
-        self._has_refused = False
         self._chooser: Chooser | None = None  # on the rank that has chosen
         self._unconfirmed: RestoreBarrier | None = None  # until a Session's loop confirms it
         self._held: list[str] = []  # messages about the restore, while it is doubtful
@@ -285,17 +285,19 @@ class Experiment(Owner):
         self.history.step = 0
         self.choice = Choice(Source.NONE)
 
-    def restore_failed(self, error: StateError) -> str:
+    def restore_failed(self, error: StateError) -> StateError:
         """See :meth:`Owner.restore_failed`.  A new run needs no saved state that fits."""
         choice, own = self.choice, self._own
         if self._is_open or choice is None or own is None or self._situation(own).restart:
-            return str(error)
+            return error
         if choice.why_new and choice.next_number:
             self._start_again(StartRequest(choice.next_number, choice.why_new))
-        if self._has_refused or isinstance(error, RestoreLimitError):
-            return str(error)
-        how = messages.new_run(self.environment, in_full=True)
-        return f"{error}. To start a new run from step 0, {how}"
+        if type(error) is StateError:
+            return LaunchRefusedError(messages.does_not_fit(self.environment, error))
+        if not isinstance(error, LaunchRefusedError | RestoreLimitError):
+            how = messages.new_run(self.environment)
+            error.args = (f"{error}. To start a new run from step 0, {how}",)
+        return error
 
     def say(self, text: str) -> None:
         """See :meth:`Owner.say`."""
@@ -469,6 +471,7 @@ class Experiment(Owner):
             self.record = replace(
                 self.record, number=choice.branch, first_step=self.history.step, checkpoint=None
             )
+        self.record = self.record.with_change(choice.change)
         if self._is_joining:
             self._unannounced = choice
         else:
@@ -538,13 +541,26 @@ class Experiment(Owner):
             facts = self.comparison.facts(own.number)
             self._require_result(changed(facts, changes=Changes(data=f"the dataset {change}")))
 
+    def record_other_data(self) -> None:
+        """The run goes on with other data, which the choice of its state could not take in.
+
+        The data was replaced before a restart, or its loader is created only after the restore.
+        """
+        step = self._run.own_step
+        if self.environment.rank or not step or self._run.finished:
+            return
+        before = self.record
+        self.record = before.with_change(PastChange(step=step, kinds=(OTHER_DATA,)))
+        if self.record.changes != before.changes and (link := launcher()) is not None:
+            report = messages.report_of(self.environment, self.record, is_new=True)
+            link.report_choice(self.record.history()[-1], report)
+
     def refuse(self, text: str) -> NoReturn:
-        """Raise StateError, and leave the saved experiment's files as they were."""
+        """Raise LaunchRefusedError, and leave the saved experiment's files as they were."""
         self._unconfirmed = None
-        self._has_refused = True
         if self.histories is not None:
             self.histories.put_back()
-        raise StateError(text)
+        raise LaunchRefusedError(text)
 
     def _situation(self, saved: Record) -> Situation:
         restart = not is_later_launch(self.environment, saved.launch)

@@ -22,6 +22,9 @@ from ftrain.comms.files.atomic_file import write_atomically
 FILE = "trainers.json"
 _PLAIN_BYTES_MAX = 1 << 16
 _ZLIB_HEADER = b"\x78"  # no MessagePack array begins with it
+# Two of the kinds of a PastChange.
+OTHER_DATA = "other data"
+ANOTHER_LIMIT = "another limit"
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +55,20 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     weights: bytes = b""  # before any restore
 
 
+class PastChange(msgspec.Struct, frozen=True, kw_only=True):
+    """A run has trained on from its own ``step`` with something else than before."""
+
+    step: int
+    kinds: tuple[str, ...]  # what the earlier steps had, such as "other data"
+    details: str = ""  # such as "--lr 0.1 -> --lr 0.2"
+
+    def __str__(self) -> str:
+        steps = "step" if self.step == 1 else f"{self.step} steps"
+        *others, last = self.kinds
+        kinds = f"{', '.join(others)} and {last}" if others else last
+        return f"the first {steps} had {kinds}" + f" ({self.details})" * bool(self.details)
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True):
     """A trainer's steps ``first_step`` to ``last_step`` of the run.
 
@@ -77,13 +94,19 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     # If it was begun with --new: its token, and that command's digests.  See ``new_runs.py``.
     token: str = ""
     begun_by: tuple[str, ...] = ()
+    changes: tuple[PastChange, ...] = ()  # that it has continued through, oldest first
+
+    @property
+    def is_one_of_several(self) -> bool:
+        """Whether its program is known to have other trainers too."""
+        return bool(self.identity.loop or self.identity.position)
 
     @property
     def name(self) -> str:
         """For messages: "run 2 (output out)", or in a program of several trainers "trainer 2
         (Trainer, fold=1, output out1)"."""
         one = self.identity
-        is_one_of_several = bool(one.loop or one.position)
+        is_one_of_several = self.is_one_of_several
         parts = [one.trainer] if is_one_of_several else []
         parts += [f"{key}={value}" for key, value in one.loop.items()]
         if one.output:
@@ -99,6 +122,34 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     def at(self, step: int) -> str:
         """What the run's ``step`` is to this trainer."""
         return f"step {step - self.offset} of {self.name}"
+
+    def with_change(self, change: PastChange | None) -> Record:
+        """A copy whose history has this ``change`` too.  Each step has at most one entry."""
+        if change is None:
+            return self
+        earlier = [one for one in self.changes if one.step < change.step]
+        for one in self.changes[len(earlier) :]:
+            kinds = tuple(dict.fromkeys((*one.kinds, *change.kinds)))
+            details = dict.fromkeys(filter(None, (one.details, change.details)))
+            change = replace(change, kinds=kinds, details=", then ".join(details))
+        return replace(self, changes=(*earlier, change))
+
+    def up_to(self, step: int) -> Record:
+        """A copy with only the changes that the state of the stored ``step`` has gone through."""
+        changes = (one for one in self.changes if one.step < step - self.offset)
+        return replace(self, changes=tuple(changes))
+
+    def history(self) -> list[str]:
+        """A clause for each change, such as "the first 10 steps had other data"."""
+        return list(map(str, self.changes))
+
+    def brief_history(self) -> str:
+        """The last change and one earlier one, in one line; "" if the run has never changed."""
+        # A chain of jobs may raise the limit in each, which must not hide a change of the data.
+        earlier = sorted(self.changes[:-1], key=lambda one: one.kinds != (ANOTHER_LIMIT,))
+        text = "; ".join(map(str, (*earlier[-1:], *self.changes[-1:])))
+        more = len(earlier) - 1
+        return text + f"; and {more} more in `ftrain status`" * (more > 0)
 
 
 def _distinct_part(identity: Identity) -> str:

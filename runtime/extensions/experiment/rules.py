@@ -29,6 +29,7 @@ HAS_NEW = "it has --new"
 FINISHED_OTHERWISE = "it differs from {run}, which has finished"
 UNCLEAR = "it may be either the same experiment or another one"
 IGNORED = "continuing would ignore a new value"
+LACKS_OUTPUT = "{run} has finished, but no longer has its result"
 NO_STEP = "its limit leaves no step to train"
 OTHER_MEANING = "the saved weights would give another model than the one that was trained"
 
@@ -96,7 +97,7 @@ RULES = (
         lambda f: f.lacks_output and not f.is_excused,
         unfinished=OTHER,
         finished=OTHER,
-        reason="it lacks the output of {run}, which has finished",
+        reason=LACKS_OUTPUT,
     ),
     Rule(
         "Gives a trainer that had finished a higher limit, and other code or other settings than "

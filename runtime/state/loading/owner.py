@@ -42,9 +42,9 @@ class Owner:
         """The run's newest state was not restored: restore another one, or return None."""
         return None
 
-    def restore_failed(self, error: StateError) -> str:
-        """The saved state does not fit the script: return the message for ``error``."""
-        return str(error)
+    def restore_failed(self, error: StateError) -> StateError:
+        """The saved state does not fit the script: return ``error``, or another one to raise."""
+        return error
 
     def say(self, text: str) -> None:
         """Show a message about the restored state, once it is known to be used."""

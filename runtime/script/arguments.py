@@ -1,0 +1,80 @@
+"""Compares two launches' script arguments, option by option."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+# The name in ``--name``, ``--name=value`` and Hydra's ``name=value``.
+ARGUMENT_NAME = re.compile(r"--?[A-Za-z][\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
+
+
+@dataclass(frozen=True, slots=True)
+class ArgumentChange:
+    """An option that is not as it was.  A launch that lacks it has no words."""
+
+    name: str  # as typed; empty for the arguments before the first option
+    before: tuple[str, ...]
+    after: tuple[str, ...]
+
+    def __str__(self) -> str:
+        before = shlex.join(self.before)
+        after = shlex.join(self.after)
+        if not before:
+            text = f"{after} (new)"
+        elif not after:
+            text = f"{before} (removed)"
+        else:  # equal words have had a secret taken out
+            text = f"{after} (changed)" if before == after else f"{before} -> {after}"
+        return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+    @property
+    def setting(self) -> str:
+        """The name as a script would hold it: ``max_steps`` for ``--max-steps``."""
+        return self.name.lstrip("-+~").replace("-", "_")
+
+    @property
+    def numbers(self) -> tuple[float, float] | None:
+        """Both values, if they are numbers."""
+        try:
+            before, after = (float(one[-1].rpartition("=")[2]) for one in (self.before, self.after))
+        except (IndexError, ValueError):
+            return None
+        return before, after
+
+
+def argument_changes(
+    before: Sequence[str],
+    after: Sequence[str],
+    shown: Callable[[Sequence[str]], list[str]] = list,
+) -> list[ArgumentChange]:
+    """The options that differ, apart from their order and the spelling ``--name=value``.
+
+    ``shown`` gives the words that people may see, one for each argument.
+    """
+    old = _by_name(before, shown(before))
+    new = _by_name(after, shown(after))
+    changes = []
+    for name in old | new:
+        was, old_words = old.get(name, ([], []))
+        now, new_words = new.get(name, ([], []))
+        if was != now:
+            changes.append(ArgumentChange(name, tuple(old_words), tuple(new_words)))
+    return changes
+
+
+def _by_name(
+    arguments: Sequence[str], shown: Sequence[str]
+) -> dict[str, tuple[list[str], list[str]]]:
+    """For each option or ``key=``: its words to compare, and its words to show."""
+    groups: dict[str, tuple[list[str], list[str]]] = {}
+    name = ""  # arguments before the first option
+    for word, shown_word in zip(arguments, shown, strict=True):
+        found = ARGUMENT_NAME.match(word)
+        name = found[0] if found else name
+        compared, words = groups.setdefault(name, ([], []))
+        compared += word.split("=", 1) if found else [word]
+        words.append(shown_word)
+    return groups
