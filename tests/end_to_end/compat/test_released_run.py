@@ -144,8 +144,10 @@ def test_a_stored_inventory_names_the_lost_value_and_no_other(stored, tmp_path):
 @each_stored("attach")
 def test_a_trainer_resumes_under_attach(stored, tmp_path, warm_imports):
     with warm_imports(*FRAMEWORKS):
-        resume(stored, tmp_path)
+        launch = resume(stored, tmp_path)
     assert_resumed(stored, tmp_path)
+    (check,) = launch.events("resume")
+    assert "the class of model" not in check["text"]  # the release had wrapped it in DDP
     assert load(tmp_path / "final-0.json")["others"] == [stored_job.STEPS] * 2
 
 

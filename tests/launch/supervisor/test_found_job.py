@@ -10,7 +10,12 @@ import pytest
 import ftrain
 from ftrain.configs.parser.resolve import resolve
 from ftrain.launch.common.processes.command_channel import FoundJob, with_hooks, without_hooks
-from ftrain.launch.supervisor.found_job import check_job, enter_job, misplaced_options
+from ftrain.launch.supervisor.found_job import (
+    check_job,
+    enter_job,
+    misplaced_options,
+    replaces_python,
+)
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.launch.supervisor.without_attach import without_attach
@@ -112,6 +117,40 @@ def test_the_command_without_attach_is_the_job_that_a_launcher_would_start(tmp_p
     launch = resolve(again.overrides, None).launch
     assert (again.argv, again.module) == (("a", "-x"), True)
     assert (launch.nproc_per_node, launch.max_restarts, launch.attach) == (2, 5, False)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("a.py", True),
+        ("--attach --max-restarts 5 -m a", True),
+        ("a.py --nproc-per-node 2", True),  # the script's own
+        ("--nproc-per-node 1 a.py", False),
+        ("launch.nproc_per_node=1 a.py", False),
+        ("--nnodes 1 a.py", False),
+        ("--local-nodes 1:2 a.py", False),
+        ("--replica-groups 2 a.py", False),
+        ("--join 127.0.0.1:1 fleet.group=1 a.py", False),
+        ("preset=watch a.py", False),
+        ("--config-name two.yaml a.py", False),
+    ],
+)
+def test_a_launch_without_a_number_of_ranks_replaces_python(words, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "two.yaml").write_text("launch:\n  nproc_per_node: 2\n")
+    request = parse_launch(words.split())
+    assert replaces_python(request, resolve(request.overrides, request.user_config)) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "expected"),
+    [([], {}, True), (["--nproc-per-node=1"], {}, False), ([], {"PET_NNODES": "1"}, False)],
+)
+def test_a_commands_job_replaces_python_unless_it_has_ranks(options, variables, expected):
+    job = FoundJob(options=options, argv=["a.py"], directory=os.getcwd(), environment=variables)
+    with mock.patch.dict(os.environ), mock.patch.object(sys, "path", list(sys.path)):
+        request = enter_job(job, *parsed("tool"))
+    assert replaces_python(request, resolve(request.overrides, None)) == expected
 
 
 def test_only_ftrains_own_options_are_misplaced_in_a_command():

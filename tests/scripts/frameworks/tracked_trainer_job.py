@@ -34,6 +34,12 @@ class Net(torch.nn.Linear):
         return {"loss": super().forward(x).square().mean()}
 
 
+class OwnLoss(transformers.Trainer):
+    def compute_loss(self, model, inputs, **named):
+        # The launch has no number of ranks, so no DDP hides the model's attributes.
+        return super().compute_loss(model, inputs, **named) / model.in_features
+
+
 class Module(lightning.LightningModule):
     def __init__(self):
         super().__init__()
@@ -61,7 +67,7 @@ if sys.argv[1] == "trainer":
         disable_tqdm=True,
         report_to=["wandb", "mlflow", "tensorboard"],
     )
-    trainer = transformers.Trainer(Net(4, 1), arguments, train_dataset=rows)
+    trainer = OwnLoss(Net(4, 1), arguments, train_dataset=rows)
     ftrain.attach(trainer)
     trainer.train()
 else:
