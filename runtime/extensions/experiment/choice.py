@@ -326,7 +326,8 @@ class Chooser:
             return self._starting(self._next_number, messages.why_new(facts, match.reason), facts)
         has_loaded = self._call.expects_state is False and self._call.from_checkpoint
         if has_loaded or (path := self.path_of(facts.record)) is None:
-            return self._starting(facts.record.number, "it has no checkpoint", facts)
+            name = "it" if facts.record.is_one_of_several else facts.record.name
+            return self._starting(facts.record.number, f"{name} has no checkpoint", facts)
         return self._continuing(facts, path)
 
     def _refusal(self, facts: Facts, reason: str) -> Choice:
@@ -386,7 +387,7 @@ class Chooser:
         """The choice of no saved state, instead of the run of ``facts``."""
         record = Record(identity=self._now, number=number)
         has_left_out = self._call.expects_state and self._call.skips_checkpoint
-        if has_left_out and self._can_restart and number == self._next_number:
+        if has_left_out and self._can_restart:
             request = StartRequest(number, why)  # so that it loads what the script asks for
             return self._with_history(Choice(Source.NONE, number, request=request), None)
         if obstacle := self._obstacle():

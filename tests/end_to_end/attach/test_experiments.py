@@ -56,7 +56,9 @@ def check_finished(runs, plain):
     assert "although" not in runs["nothing"]["shown"]
     assert "transformer.wte.weight" in runs["random base"]["shown"]
     assert "adapter.lora_alpha is 64, and was 8" in runs["alpha"]["shown"]
-    assert "the limit is 12, and was 16" in runs["batch, max_steps"]["shown"]
+    assert (
+        "the limit is max_steps=12, and was num_train_epochs=2" in runs["batch, max_steps"]["shown"]
+    )
     assert (runs["epochs"]["digest"], runs["epochs"]["steps"][0]) == (plain["epochs"], 17)
 
 
@@ -67,7 +69,7 @@ def check_unfinished(runs, plain, earlier_samples):
     assert not refused["steps"]
     assert "adapter.lora_alpha is 64, and was 8" in runs.pop("alpha")["refused"]
     for name, text in {
-        "rate": "learning_rate is 0.001, and was 0.01. This launch is refused",
+        "rate": ": learning_rate is 0.001, and was 0.01\n  To continue that run",
         "rate, epochs": "continuing would ignore a new value",
         "seed": "the seed is 1, and was 0",
     }.items():
@@ -95,7 +97,9 @@ def check_unfinished(runs, plain, earlier_samples):
         assert Counter(earlier_samples + runs[name]["samples"]) == dict.fromkeys(range(32), 2)
         assert "warning" not in runs[name]["shown"], name
     assert not any(KEPT in runs[name]["shown"] for name in ("nothing", "logging"))
-    assert f"{KEPT} the limit is 3, and was 2. To start from step 0" in runs["epochs"]["shown"]
+    assert (
+        f"{KEPT} num_train_epochs is 3, and was 2. To start from step 0" in runs["epochs"]["shown"]
+    )
 
 
 def plain_folds(folder, *arguments):
@@ -227,7 +231,7 @@ def weights(shown):
 def test_a_launch_that_would_not_use_the_saved_state_says_so(stages):
     stages("a", "6", "stop:first:3", code=75)
     refused = stages("b", "6", code=2)
-    assert "has trained something else: the frozen weights model/base.weight" in refused
+    assert ": a -> b; the frozen weights model/base.weight" in refused
     assert "step first" not in refused
     unattached = stages("a", "6", attach=())
     warning = unattached.index("The run had --attach: stop this launch, and add that to resume")
@@ -247,7 +251,7 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
     for manifest in (tmp_path / "run" / "checkpoints").glob("*/6.json"):
         manifest.unlink()
     lost = stages("a", "6")  # the first stage trains again, and the second one continues
-    assert "because it has no checkpoint" in lost
+    assert "because run 1 (output first) has no checkpoint" in lost
     assert ("step first 1" in lost, "step second 1" in lost) == (True, False)
     assert weights(lost) == plain("a", "6")
     longer = stages("a", "8")  # now the second one's result is outdated
@@ -289,12 +293,12 @@ def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
         before = files_in(first)
 
         refused = launch("a", 0.1, 4, code=2)
-        assert "has trained something else: LoraLine.alpha is 4, and was 1" in refused
+        assert "): +alpha=1 -> +alpha=4\n" in refused
         assert files_in(first) == before
 
         anew = launch("b", 0.01, 1)
         assert anew.count("running the script again") == 1
-        assert "hparams.lr is 0.01, and was 0.1" in anew
+        assert "+lr=0.1 -> +lr=0.01" in anew
         assert "restarting" not in anew
         assert "resume" not in anew
         assert files_in(first) == before
@@ -379,10 +383,16 @@ def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path)
 
     with launch(arguments="--output_dir long --lr 0.5") as refused:
         assert refused.wait() == 2
-    assert "optimizer.lr is 0.5, and was 0.1" in refused.shown
     assert "trains" not in refused.shown
-    commands = re.findall(r"`(ftrain launch .*?)`", refused.shown.splitlines()[-1])
+    why, differs, *_ = lines = refused.shown[refused.shown.index("ftrain: this l") :].splitlines()
+    assert why == "ftrain: this launch is refused, because continuing would ignore a new value."
+    assert differs == "  It differs from run 1 (output long): --lr 0.5 (new)"
+    commands = [one for one in lines if "ftrain launch" in one]
     assert [one.split()[2] for one in commands] == ["--continue", "--new"]
+    assert all(one.startswith("    ftrain") and one.endswith(" --lr 0.5") for one in commands)
+    assert "incident" not in refused.shown
+    assert read_status(refused.run_dir).incidents.lines() == []
+    assert not refused.events("failed_start")
 
     # A drill counts the new run's steps, although the script has first got the other run's state.
     drill = "faults=kill_rank", "faults.at_step=4", "notify.command=tee -a notified"
@@ -400,4 +410,10 @@ def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path)
     resumed = run_printed(re.search(r"`(ftrain launch .*?)`", short.messages[-1])[1])
     assert f"resumes at step {stopped_at} from the checkpoint of run 1" in resumed
     assert re.findall(r"rank0\] trains (\d+)", resumed) == list(map(str, range(stopped_at, 12)))
-    assert "trains 0" in run_printed(commands[1])
+    anew = run_printed(commands[1])
+    assert "trains 0" in anew
+    assert "found several saved runs; whether to" not in anew  # it has --new
+    size, prune = re.search(r"kept: 2 earlier runs, in (.*) of .*: ftrain (.*)\n$", anew).groups()
+    assert f"of {size} deleted" in ftrain(*shlex.split(prune))
+    status = ftrain("status", first.run_dir)
+    assert ("kept:" in status, "pinned" in status) == (False, False)

@@ -222,7 +222,7 @@ def test_accumulated_gradients_end_saved_and_another_model_is_a_mistake(tmp_path
     assert saved(launch) == [16]
     with launched(tmp_path, script(width=8)) as launch:
         assert launch.wait() == 2
-    assert "can't continue: " in launch.shown
+    assert "ftrain: this launch is refused, because the saved state does not fit" in launch.shown
     assert "Traceback" not in launch.shown
-    assert "summary: 0 steps in " in launch.shown
+    assert "incident" not in launch.shown
     assert saved(launch) == [16]

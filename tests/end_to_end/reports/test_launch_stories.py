@@ -11,7 +11,7 @@ import pytest
 from launching import launched, run_launch, wait_for
 
 from ftrain.launch.cli import main
-from ftrain.launch.reporting.status import PastStatus, read_status
+from ftrain.launch.reporting.status import PastStatus, read_status, status_text
 
 TRAINING = """
 import os, sys, time, torch, ftrain
@@ -125,7 +125,7 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     saved = re.search(r"with step (\d+) saved", launch.shown)
     assert saved
     assert read_status(launch.run_dir).past == PastStatus(75, int(saved[1]), int(saved[1]), "")
-    begin = f"found the checkpoint of step {saved[1]}\n"
+    begin = f"found the checkpoint of step {saved[1]}; whether to continue it is decided once"
     steps = int(saved[1]) + 5
     monkeypatch.setenv("STEPS", str(steps))
     again = run_launch(tmp_path)
@@ -133,13 +133,19 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     assert re.search(rf"summary: 5 steps? in .*, up to step {steps};", again.shown)
     assert f"run directory {again.run_dir}; {begin}" in again.shown
     assert f"ftrain: resumes at step {saved[1]} from the checkpoint, with its" in again.shown
-    assert f"although the limit is {steps}, and was" in again.shown
+    assert f"although total_steps is {steps}, and was" in again.shown
+    history = f"in this run, the first {saved[1]} steps had another limit (total_steps: 1000000 -> "
+    *_, told, command = again.shown.splitlines()
+    assert told.startswith(f"  {history}")
+    assert command.startswith("  for a new run from step 0: ftrain launch --new ")
     assert "arguments differ" not in again.shown
     third = run_launch(tmp_path, "seed=3", arguments=("--lr=2", "--hub-token=hush"))
-    assert f"ftrain: already complete at step {steps}, so no step was trained;" in third.shown
+    complete = f"ftrain: already complete at step {steps}, so no step was trained"
+    assert f"{complete}; {history}" in third.shown
     assert "; to train from step 0, launch with --new\n" in third.shown
     assert not re.search("resumes|resumed|continues", third.shown)
     assert "the last launch: --lr=2 (new), --hub-token=... (new)\n" in third.shown
     assert "hush" not in third.shown
     assert "seed=3 seeds nothing" in third.shown
     assert "summary:" not in third.shown
+    assert f"\n{history}" in status_text(read_status(launch.run_dir), single_job=True)

@@ -22,8 +22,15 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.cli import main
 from ftrain.launch.common.object_store.remote_copies import store_client
+from ftrain.launch.common.output.formatting import size_text
 from ftrain.launch.common.records.bucket import BucketRecords
-from ftrain.runtime.extensions.experiment.records import Identity, Record, encode, write_trainers
+from ftrain.runtime.extensions.experiment.records import (
+    Identity,
+    PastChange,
+    Record,
+    encode,
+    write_trainers,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -111,6 +118,22 @@ def export(shown, tmp_path):
     return write
 
 
+def test_a_prefix_shows_a_runs_changes_and_frees_an_earlier_run(run, shown, export, status):
+    changes = tuple(PastChange(step=step, kinds=("other data",)) for step in (10, 45))
+    run.save_two_runs()
+    run.save(105, FIRST_DONE, replace(SECOND, changes=changes[:1]))
+    run.record(FIRST_DONE, replace(SECOND, changes=changes))  # no step follows the second one
+    *_, newest, change, kept = status(run.uri)[0]
+    assert (newest[:6], change) == ("run 2:", "  the first 10 steps had other data")
+    assert export(run.uri)[1][1] == "in run 2, the first 10 steps had other data"
+    assert kept.endswith(f"To free that: ftrain checkpoints prune {run.uri} --runs 1")
+    size = status(run.uri)[1]["kept"]["nbytes"]
+    removed = shown.told("prune", run.uri, "--runs", "1")["removed"]
+    assert [one["step"] for one in removed] == [60, 50]
+    assert sum(one["bytes"] for one in removed) == size
+    assert status(run.uri)[1]["kept"] is None
+
+
 def remarks(shown, place, code=0):
     """The last column of the list, by stored step."""
     found, text = shown("list", place)
@@ -146,6 +169,8 @@ def test_a_prefix_has_the_runs_of_its_directory(run, shown, export, status, reco
     assert lines[3:] == [
         "run 1: finished, steps 0 to 60, checkpoint 60 is pinned",
         "run 2: unfinished, from step 0 (stored as 60)",
+        f"kept: 1 earlier run, in {size_text(told['kept']['nbytes'])} of checkpoints. To free that: "
+        f"ftrain checkpoints prune {run.uri} --runs 1",
     ]
     assert (told["step"], told["finished"]) == (100, False)
     assert [one["step_offset"] for one in told["trainers"]] == [0, 60]

@@ -20,6 +20,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.membership.effects import Announce, EndJob, Form, Publish
 from ftrain.recovery.protocol.membership.quarantine import QuarantinePolicy
+from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.recovery.protocol.membership.transitions import Phase
 
 
@@ -56,6 +57,18 @@ def test_a_mistake_of_the_scripts_is_not_tried_again() -> None:
     failure = RankFailure(1, "usage", "Session(counter=…) has no state (train.py, line 4)", 5)
     job.say(1, failures=(failure,))
     assert job.effects == [EndJob(2, f"rank 1 (node 1) can't continue: {failure.cause}")]
+
+
+def test_a_refusal_blames_no_rank_and_hides_no_failure() -> None:
+    refusal = RankFailure(1, "usage", "this launch is refused.\n  To go on:", 5, refused=True)
+    lost_peer = RankFailure(0, "exception", "RuntimeError: Connection closed by peer", 6)
+    job, _ = running(max_restarts=3)
+    job.say(1, failures=(refusal, lost_peer))
+    assert job.effects == [EndJob(2, refusal.cause)]
+    assert Trouble((refusal, lost_peer)).is_refusal
+    assert not Trouble((refusal, RankFailure(0, "signal", "SIGKILL", 4))).is_refusal
+    assert not Trouble((refusal,), ((2, "was lost"),)).is_refusal
+    assert not Trouble().is_refusal
 
 
 def test_a_mistake_is_told_once_although_each_rank_has_other_words_for_it() -> None:

@@ -124,6 +124,34 @@ def test_a_flag_whose_code_changes_the_training_is_named(run, script, owner, for
     assert home == "script" or named(shown) == {name}
 
 
+LOADS_ITSELF = """
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+    def set_up("""
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_flag_of_a_librarys_optimizer_that_restores_itself_is_not_named(run, script, form):
+    source = classes(form, factor=1).replace("\n    def set_up(", LOADS_ITSELF)
+    is_exact, shown = resumed(run, script(source, *OWNERS["optimizer"][:2]))
+    assert (is_exact, named(shown)) == (True, set())
+
+
+@pytest.mark.parametrize("doubt", ["the script's class", "the script's subclass", "a counter"])
+def test_other_values_of_such_an_optimizer_are_named(run, script, doubt):
+    source = classes().replace("\n    def set_up(", LOADS_ITSELF)
+    before = OWNERS["optimizer"][0]
+    if doubt == "the script's subclass":
+        before = f"class Optimizer(Optimizer):\n    pass\n{before}"
+    if doubt == "a counter":
+        source = source.replace("if not self.ready:", "if self.ready < 3:")
+        source = source.replace("self.ready = True", "self.ready += 1")
+    home = "script" if doubt == "the script's class" else "library"
+    is_exact, shown = resumed(run, script(source, before, "", home))
+    assert not is_exact
+    assert [one.rpartition(".")[2] for one in named(shown)] == ["ready"]
+
+
 def test_the_remedy_says_when_to_keep_a_flag_and_then_it_works(run, script):
     source = script(classes(), *OWNERS["optimizer"][:2])
     shown = resumed(run, source)[1]

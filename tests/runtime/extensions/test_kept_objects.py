@@ -96,7 +96,7 @@ def test_a_step_may_replace_a_kept_object(run):
         found, _, shown = run(HEAD + body, steps=steps)
         resumes, continues = shown.splitlines()  # and no warning
         assert f"resumes at step {before}" in resumes
-        assert f"the limit is {steps}, and was {before}" in continues
+        assert f"total_steps is {steps}, and was {before}" in continues
     assert weights(found) == weights(whole)
 
 

@@ -195,6 +195,7 @@ class Seen:
     first_weights: tuple  # before the first step, or at the end if there was none
     last_weights: tuple
     stopped: bool
+    choices: list
 
 
 class Watcher:
@@ -216,7 +217,7 @@ class Watcher:
     def seen(self, result):
         last = weights_of(result.found["model"])
         found = self._steps, self._rates, self._first or last, last
-        return Seen(result.refusal, result.shown, *found, result.stopped)
+        return Seen(result.refusal, result.shown, *found, result.stopped, result.choices)
 
 
 def run_launch(plan, loop, number, flag, stop_after=None, by_hand=False, overrides=False):
@@ -251,6 +252,7 @@ class Run:
     begun_by: Plan | None = None  # with --new, until it is finished or stopped by hand
     unseen: frozenset = frozenset()  # what its release has not recorded
     how_to_continue: str = ""  # as printed when it was left behind
+    changed_at: tuple = ()  # the steps from which it has trained on with an edit or another limit
 
     @property
     def finished(self):
@@ -279,6 +281,7 @@ class Reference:
             self._check_leaving(newest, plan, flag, seen, run)
         if seen.steps:
             run = self._record(run, plan, flag, seen)
+        self._check_history(run, seen)
         if by_hand and seen.stopped:
             for one in self.runs:
                 if one is run or (one.begun_by and same_command(one.begun_by, plan)):
@@ -287,6 +290,16 @@ class Reference:
             assert seen.last_weights == plain_result(replace(plan, folder="a"))
             self.counts["plain"] += 1
         return None
+
+    def _check_history(self, run, seen):
+        if seen.steps:  # a release has written no such file
+            stored = records.read_trainers("run/checkpoints")[-1:]
+            assert tuple(one.step for record in stored for one in record.changes) == run.changed_at
+        for choice in seen.choices[-1:]:
+            assert bool(choice.history) == bool(run.changed_at)
+            if seen.steps:
+                assert bool(choice.new_run) == (seen.steps[0] in run.changed_at)
+            self.counts["history"] += bool(choice.history)
 
     def _check_refusal(self, plan, flag, seen):
         def may_refuse(run):
@@ -307,8 +320,8 @@ class Reference:
         else:
             assert flag == "auto"
             assert any(map(may_refuse, self.runs))
-        assert re.search("`ftrain launch (--continue|launch.run=.*) train.py", seen.refusal)
-        assert "`ftrain launch --new train.py --lr" in seen.refusal
+        assert re.search("\n    ftrain launch (--continue|launch.run=.*) train.py", seen.refusal)
+        assert "\n    ftrain launch --new train.py --lr" in seen.refusal
         self.counts["refused"] += 1
 
     def _reason_to_continue(self, run, plan, flag, seen):
@@ -364,6 +377,8 @@ class Reference:
             run = replace(run, how_to_continue="")  # a branch, which keeps the run itself
         else:
             self.runs.remove(run)
+        if run.differs(plan) & OF_RESULT:
+            run.changed_at += (seen.steps[0],)
         run.pure &= not run.plan.differs(plan) & (OF_RESULT - {"steps"})
         run.plan, run.step, run.weights = plan, step, seen.last_weights
         run.unseen, run.how_to_continue = frozenset(), ""
@@ -500,7 +515,7 @@ def test_each_launch_has_the_plain_result_or_is_refused_or_continues_for_a_reaso
         counts += run_sequence(seed)
     print(counts)
     kinds = "plain", "refused", "--continue", "result", "edit", "limit", "drift", "left behind"
-    assert all(counts[kind] >= 3 for kind in (*kinds, "continued later")), counts
+    assert all(counts[kind] >= 3 for kind in (*kinds, "continued later", "history")), counts
 
 
 def test_a_loop_may_read_its_limit_under_any_name(tmp_path, monkeypatch):
@@ -509,7 +524,7 @@ def test_a_loop_may_read_its_limit_under_any_name(tmp_path, monkeypatch):
     run_launch(Plan(folder="job-{job}"), loop, 0, "auto")
     seen = run_launch(Plan(folder="job-{job}", steps=12), loop, 1, "auto")
     assert seen.steps == list(range(8, 12))
-    assert "although the limit is 12, and was 8; the output folder" in seen.shown
+    assert "differ: --steps=8 -> --steps=12; the output folder has a new job" in seen.shown
 
 
 def test_a_run_that_its_script_has_left_is_not_called_unfinished(tmp_path, monkeypatch):

@@ -29,6 +29,7 @@ from ftrain.runtime.extensions.experiment.place import add_outputs, folder_chang
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record, write_trainers
 from ftrain.runtime.extensions.experiment.rules import OTHER, OWN, REFUSED, RULES, decide, nearest
+from ftrain.runtime.extensions.experiment.wording import what_differs
 
 SETTINGS = {
     "learning_rate": "0.1",
@@ -268,7 +269,7 @@ def test_a_rate_that_an_earlier_version_has_overruled_is_no_new_value():
 
 def test_a_line_names_three_differences_and_a_schedule_that_has_run():
     facts = facts_of([CODE, CLIPPING, HIGHER, UPGRADE, RATE])
-    assert str(facts.changes) == (
+    assert what_differs(facts) == (
         "learning_rate is 0.2, and was 0.1; max_grad_norm is 2, and was 1; the limit is 20, and "
         "was 10; and 3 more"
     )

@@ -109,7 +109,7 @@ EDITS = {
     "Session.seed is 1, and was 0": {"arguments": ["--seed=1"]},
     "config.loss.weight is 3, and was 1": {"arguments": ["--weight=3"]},
     "penalty is l1_loss, and was mse_loss": {"arguments": ["--loss=l1"]},
-    "the limit is 3, and was 6": {"arguments": ["--steps=3"]},
+    "total_steps is 3, and was 6": {"arguments": ["--steps=3"]},
     "os.environ.BOOST has changed": {"BOOST": 1e-9},
     "GAIN is 2, and was 1": {"edit": ("GAIN = 1.0", "GAIN = 2.0")},
     "the loop in the script has changed": {"edit": ("* 1.5", "* 1e-9")},
@@ -162,11 +162,16 @@ def test_a_higher_limit_continues_and_names_the_other_differences(launch, capsys
     assert "differs" not in capsys.readouterr().err
     trained, result = launch("--steps=10", "--weight=2", "--dropout=0.5")
     assert trained == [8, 9]
-    named = "Dropout.p is 0.5, and was 0; config.loss.weight is 2, and was 1; the limit is 10"
+    named = "Dropout.p is 0.5, and was 0; config.loss.weight is 2, and was 1; total_steps is 10"
     assert f"although {named}" in capsys.readouterr().err
     changed = {one.subject for one in NOTES if one.severity is Severity.CHANGED}
     assert changed == {"Dropout.p", "config.loss.weight"}
     assert launch("--steps=10", "--weight=2", "--dropout=0.5") == ([], result)
+    history = (
+        "This launch gets that result; the first 6 steps had another limit (total_steps: 6 -> 8); "
+        "the first 8 steps had other settings and another limit (Dropout.p: 0 -> 0.5; "
+    )
+    assert history in capsys.readouterr().err
 
 
 def with_config(*keys):
@@ -175,7 +180,8 @@ def with_config(*keys):
 
 def test_a_new_rate_is_refused_until_the_user_says_what_is_meant(launch, tmp_path):
     first = launch()[1]
-    with pytest.raises(ftrain.StateError, match=r"lr is 0\.2.*would ignore.*run=continue.*run=new"):
+    lines = r"would ignore.*\n.*lr is 0\.2.*\n.*run=continue.*\n.*run=new"
+    with pytest.raises(ftrain.StateError, match=lines):
         launch("--steps=8", "--lr=0.2")
     assert launch() == ([], first)
     trained, result = launch("--steps=8", "--lr=0.2", edit=with_config("launch.run=continue"))

@@ -38,7 +38,15 @@ from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.functions import closure_cells, closure_scope, module_of_function
 from ftrain.runtime.script.guesses import Guesses, is_near_now
 from ftrain.runtime.script.look import Key, is_plain, own_classes
-from ftrain.runtime.script.objects import attributes, is_atom, items, module_of, source_of
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import (
+    attributes,
+    class_members,
+    is_atom,
+    items,
+    module_of,
+    source_of,
+)
 from ftrain.runtime.state.loading.resume_notes import Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user.kept_objects import is_kept_in_parts, kept_parts
@@ -157,7 +165,24 @@ class Suspects:
                 )
             if attribute := self._as_bookkeeping(entry, now, then):
                 suspect = replace(suspect, watched=attribute)
+            if _is_flag(then) and self._is_optimizers_set_up(entry):
+                suspect = replace(suspect, if_rebuilt=None)
             yield replace(suspect, is_flag=_is_flag(then))
+
+    def _is_optimizers_set_up(self, entry: Entry) -> bool:
+        """Whether it is a flag that a library's optimizer leaves out of its own way to resume.
+
+        A class that defines ``load_state_dict`` says what a new process needs, as bitsandbytes'
+        optimizers do.  One that inherits torch's may just have forgotten its flag.
+        """
+        home = entry.key[0]
+        holder = self._look.held_objects.get(home) or self._look.owners.get(home)
+        if holder is None or entry.item or not isinstance(holder.value, torch.optim.Optimizer):
+            return False
+        kinds = own_classes(type(holder.value))
+        if any(is_scripts(module_of(one)) for one in kinds):
+            return False
+        return any("load_state_dict" in class_members(one) for one in kinds)
 
     def _as_bookkeeping(self, entry: Entry, now: Reading, then: Stored) -> Attribute | None:
         """The attribute, if training has changed it and the code shows no use of it in training."""
