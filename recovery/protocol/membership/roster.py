@@ -63,7 +63,9 @@ class Trouble:
     def is_refusal(self) -> bool:
         """Whether nothing has failed, except that the ranks have refused the launch."""
         telling = self.telling()
-        return bool(telling) and not telling.nodes and all(f.refused for f in telling.failures)
+        # After a resize, the job goes back to its last size instead of ending.
+        refused = (f.refused and f.kind == FailureKind.USAGE for f in telling.failures)
+        return bool(telling) and not telling.nodes and all(refused)
 
     @property
     def exit_code(self) -> int:

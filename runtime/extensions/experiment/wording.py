@@ -115,8 +115,10 @@ def _beyond(arguments: Sequence[ArgumentChange], changes: Changes) -> Changes:
 
 
 def _repeats(one: Difference, argument: ArgumentChange) -> bool:
+    """An argument that only one launch has does not tell the other launch's value."""
     is_same_name = one.name.rpartition(".")[2] == argument.setting.rpartition(".")[2]
-    return is_same_name or (one.numbers is not None and one.numbers == argument.numbers)
+    is_same_value = one.numbers is not None and one.numbers == argument.numbers
+    return bool(argument.before and argument.after) and (is_same_name or is_same_value)
 
 
 def _is_output(argument: ArgumentChange) -> bool:

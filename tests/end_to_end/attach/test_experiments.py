@@ -231,7 +231,7 @@ def weights(shown):
 def test_a_launch_that_would_not_use_the_saved_state_says_so(stages):
     stages("a", "6", "stop:first:3", code=75)
     refused = stages("b", "6", code=2)
-    assert ": a -> b; the frozen weights model/base.weight" in refused
+    assert " -> b 6; the frozen weights model/base.weight" in refused
     assert "step first" not in refused
     unattached = stages("a", "6", attach=())
     warning = unattached.index("The run had --attach: stop this launch, and add that to resume")
@@ -386,7 +386,7 @@ def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path)
     assert "trains" not in refused.shown
     why, differs, *_ = lines = refused.shown[refused.shown.index("ftrain: this l") :].splitlines()
     assert why == "ftrain: this launch is refused, because continuing would ignore a new value."
-    assert differs == "  It differs from run 1 (output long): --lr 0.5 (new)"
+    assert differs.endswith("run 1 (output long): --lr 0.5 (new); optimizer.lr is 0.5, and was 0.1")
     commands = [one for one in lines if "ftrain launch" in one]
     assert [one.split()[2] for one in commands] == ["--continue", "--new"]
     assert all(one.startswith("    ftrain") and one.endswith(" --lr 0.5") for one in commands)

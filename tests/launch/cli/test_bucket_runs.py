@@ -169,8 +169,8 @@ def test_a_prefix_has_the_runs_of_its_directory(run, shown, export, status, reco
     assert lines[3:] == [
         "run 1: finished, steps 0 to 60, checkpoint 60 is pinned",
         "run 2: unfinished, from step 0 (stored as 60)",
-        f"kept: 1 earlier run, in {size_text(told['kept']['nbytes'])} of checkpoints. To free that: "
-        f"ftrain checkpoints prune {run.uri} --runs 1",
+        f"kept: 1 earlier run, in {size_text(told['kept']['nbytes'])} of checkpoints. "
+        f"To free that: ftrain checkpoints prune {run.uri} --runs 1",
     ]
     assert (told["step"], told["finished"]) == (100, False)
     assert [one["step_offset"] for one in told["trainers"]] == [0, 60]
