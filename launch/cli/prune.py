@@ -85,7 +85,8 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     would = "would be deleted" if request.dry_run else "deleted"
     print(f"checkpoints in {where}:")
     for version in doomed:
-        print(f"step {version.step} {would}: {size_text(version.nbytes)}")
+        whose = _whose(runs, version)
+        print(f"step {version.step} {would}: {size_text(version.nbytes)}{whose}")
     if request.keep_last is not None or request.marked or request.runs:
         total = size_text(sum(version.nbytes for version in doomed))
         count = f"{len(doomed)} checkpoint{'s' if len(doomed) != 1 else ''}"
@@ -111,6 +112,14 @@ def _earlier_runs(
             "`ftrain status` lists"
         )
     return runs
+
+
+def _whose(runs: SavedRuns, version: PublishedVersion) -> str:
+    """The end of a checkpoint's line, if ``--runs`` has had the runs read."""
+    if (holder := runs.holder(version)) is None:
+        return ""
+    state = "finished" if runs.latest[holder.number].ended else "unfinished"
+    return f"; {holder.at(version.step)}, which is {state}"
 
 
 def _pinned_at(step: int, pinned: Collection[VersionKey], name: str) -> list[VersionKey]:

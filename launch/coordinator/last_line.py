@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import CTRL_C, RankFailure
@@ -61,11 +61,10 @@ def left_behind_note(launch: LaunchSummary) -> str:
     return "".join(f". {text}" for text in notes if text)
 
 
-def refusal_lines(text: str, failures: Iterable[RankFailure]) -> str:
-    """A refusal ends with a command, so whatever follows it in ``text`` gets a line of its own."""
-    for cause in {one.cause for one in failures if one.refused}:
-        text = text.replace(f"{cause}; ", f"{cause}\n  ").replace(f"{cause}. ", f"{cause}\n  ")
-    return text
+def after_refusal(text: str, refusal: str) -> str:
+    """A ``refusal`` ends with a command, so what follows it in ``text`` gets a line of its own."""
+    before, found, after = text.partition(refusal) if refusal else (text, "", "")
+    return f"{before}{found}\n  {after.lstrip('.; ')}" if after else text
 
 
 def histories(launch: LaunchSummary) -> dict[str, str]:

@@ -166,5 +166,5 @@ def _text(status: BucketStatus, runs: SavedRuns, uri: str) -> str:
     lines += trainer_lines(status.trainers)
     if status.kept is not None:
         # The place's name lacks the options and credentials that the user has typed.
-        lines.append(status.kept.text(status.place if status.place.startswith(uri) else "URI"))
+        lines += status.kept.lines(status.place if status.place.startswith(uri) else "URI")
     return "\n".join((*lines, *status.problems))

@@ -359,7 +359,7 @@ class FailedStarts:
         if self._pending is None or phase is Phase.STOPPING:
             return ""
         before, self._pending = self._pending, None
-        if hard.incident is not None and hard.incident.is_refusal:
+        if hard.incident is not None and hard.incident.refusal:
             return ""
         what = "the restart" if before.failures_in_row or before.formations > 1 else "the start"
         self._newest = hard.counted_epoch, _describe_new_failures(before, hard) or hard.last_cause

@@ -370,8 +370,10 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
             if groups:
                 print(f"{name}: ", end="")
             print(status_text(status, single_job=len(found) == 1))
-            if (earlier := kept[name]) is not None:
-                print(earlier.text(os.path.join(run_dir, name) if groups else run_dir))
+            earlier = kept[name]
+            place = os.path.join(run_dir, name) if groups else run_dir
+            for line in earlier.lines(place) if earlier else ():
+                print(line)
         if diloco := read_diloco(groups or [Path(run_dir)]):
             print(diloco_text(diloco))
         if groups and any(status.past is None for status in found.values()):
@@ -562,7 +564,8 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         doubt = reason if unknown else ""
         text = _past_text(past, status.trainers, resumable=resumable, doubt=doubt)
         if reason and (past.exit_code or status.diagnosis.numerics) and not unknown:
-            text += f"\nlast message: {reason}"
+            # A refusal has its commands on lines of their own.
+            text += "\nlast message: " + "\n  ".join(map(one_line, status.reason.split("\n")))
         return head + "\n".join([text, *status.incidents.lines()]) + findings
     if line := saved_text(status.saved, status.trainers):
         head += f"{line}\n"

@@ -15,7 +15,12 @@ import torch
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.description import Description, Settings
-from ftrain.runtime.extensions.experiment.differences import CALLBACK, START_STEP, START_WEIGHTS
+from ftrain.runtime.extensions.experiment.differences import (
+    CALLBACK,
+    EVALUATION_DATA,
+    START_STEP,
+    START_WEIGHTS,
+)
 from ftrain.runtime.extensions.experiment.place import output_of
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.integrations.lightning_state import callbacks_of
@@ -70,7 +75,7 @@ def describe_huggingface(call: TrainerCall, trainer: Any) -> None:
     call.parts = {"trainer": Settings(trainer, without=_NOT_SETTINGS, skipped=(args,))}
     call.parts |= _callbacks(trainer.callback_handler.callbacks)
     if call.selects:
-        call.parts["the evaluation data"] = summarize_datasets([trainer.eval_dataset])
+        call.parts[EVALUATION_DATA] = summarize_datasets([trainer.eval_dataset])
 
 
 @guarded(FINGERPRINTS)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
@@ -17,7 +18,7 @@ from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
 from ftrain.launch.common.checkpoints.saved_runs import SavedRuns, read_runs
-from ftrain.launch.common.output.formatting import count_text, size_text
+from ftrain.launch.common.output.formatting import size_text
 from ftrain.runtime.extensions.experiment.records import several_trainers
 
 _RANGE = re.compile(r"([0-9]{1,6})(?:-([0-9]{1,6}))?")
@@ -25,33 +26,57 @@ _RANGE = re.compile(r"([0-9]{1,6})(?:-([0-9]{1,6}))?")
 
 @dataclass(frozen=True, slots=True)
 class KeptRuns:
-    """The earlier runs or trainers that have checkpoints which a user may free."""
+    """What is left of the runs or trainers before the newest one, by their numbers."""
 
-    numbers: tuple[int, ...]
-    nbytes: int
+    sizes: dict[int, int]  # the bytes that ``prune --runs`` would free of each
+    unfinished: tuple[int, ...]  # of those
+    gone: tuple[int, ...]  # they have no checkpoint
 
     def text(self, place: str) -> str:
-        """One line that ends with the command; ``place`` is the run directory or the URI."""
-        runs = count_text(len(self.numbers), "earlier run")
-        command = f"ftrain checkpoints prune {shlex.quote(place)} --runs {_ranges(self.numbers)}"
-        return f"kept: {runs}, in {size_text(self.nbytes)} of checkpoints. To free that: {command}"
+        """One line on the ``sizes``, which ends with a command for ``place``.
+
+        The command leaves unfinished runs alone, unless there are no others.
+        """
+        text = f"kept: {self._size(self.sizes)} of checkpoints of {_runs_text(self.sizes)}"
+        freed = self.sizes.keys() - self.unfinished
+        if not self.unfinished:
+            text += ". To free that"
+        elif freed:
+            text += f". To free {self._size(freed)}, and keep the unfinished ones"
+        else:
+            freed = set(self.sizes)
+            text += ", unfinished. To give that up"
+        return f"{text}: ftrain checkpoints prune {shlex.quote(place)} --runs {_ranges(freed)}"
+
+    def lines(self, place: str) -> list[str]:
+        """For ``ftrain status``."""
+        gone = [f"no checkpoint is left of {_runs_text(self.gone)}"] if self.gone else []
+        return [*gone, self.text(place)] if self.sizes else gone
+
+    def _size(self, numbers: Iterable[int]) -> str:
+        return size_text(sum(self.sizes[number] for number in numbers))
 
 
 def kept_runs(
     survey: Survey[PublishedVersion], runs: SavedRuns, pinned: Collection[VersionKey]
 ) -> KeptRuns | None:
-    """What ``prune --runs`` would free of all runs but the newest; None if that is nothing."""
+    """What the place has of all runs but the newest; None if it has no others."""
     if not runs.has_several:
         return None
     newest = runs.records[-1]
     earlier = [one for one in runs.latest.values() if one.number != newest.number]
+    gone = tuple(one.number for one in earlier if runs.checkpoint_of(one.number) is None)
     if newest.is_one_of_several:
         # A restart of the program needs the results of its finished trainers.
         earlier = [one for one in earlier if newest.ended and one.launch != newest.launch]
     numbers = {one.number for one in earlier}
     found = checkpoints_of(survey, runs, numbers, set(pinned) - pins_of(runs, numbers))
-    holders = {holder.number for holder in map(runs.holder, found) if holder is not None}
-    return KeptRuns(tuple(sorted(holders)), sum(one.nbytes for one in found)) if found else None
+    sizes: Counter[int] = Counter()
+    for version in found:
+        if (holder := runs.holder(version)) is not None:
+            sizes[holder.number] += version.nbytes
+    unfinished = tuple(one.number for one in earlier if one.number in sizes and not one.ended)
+    return KeptRuns(dict(sizes), unfinished, gone)
 
 
 def read_kept_runs(run_dir: Path) -> KeptRuns | None:
@@ -93,6 +118,10 @@ def parse_numbers(text: str) -> frozenset[int]:
             raise UsageError(f"--runs {text!r}: give numbers from `ftrain status`, as in 1-3,5")
         numbers.update(span)
     return frozenset(numbers)
+
+
+def _runs_text(numbers: Collection[int]) -> str:
+    return f"run{'s' * (len(numbers) > 1)} {_ranges(numbers)}"
 
 
 def _ranges(numbers: Collection[int]) -> str:

@@ -82,7 +82,7 @@ class Incidents(JobFeature):
         """Log an incident that has ended with the job.  A refused launch has had none."""
         job = self._job
         incident = job.machine.hard.incident
-        if incident is None or incident.is_refusal:
+        if incident is None or incident.refusal:
             return
         self.after_input()
         lost_s = (time.monotonic_ns() - self.heard_ns) / 1e9

@@ -19,11 +19,11 @@ from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.records import RunRecords
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
 from ftrain.launch.coordinator.last_line import (
+    after_refusal,
     histories,
     last_line,
     left_behind_note,
     log_note,
-    refusal_lines,
 )
 from ftrain.launch.coordinator.remedies import refusal_note, remedy_note
 from ftrain.launch.reporting.incidents import complete_at
@@ -85,6 +85,9 @@ class LaunchEnd(JobFeature):
         hard = job.machine.hard
         account = job.log.summary.account
         code = end.exit_code
+        refusal = hard.incident.refusal if hard.incident is not None else ""
+        if refusal and not is_amended:  # the newest saved step may be another run's
+            end = replace(end, reason=refusal)
         text = last_line(
             job.spec,
             end,
@@ -97,15 +100,14 @@ class LaunchEnd(JobFeature):
         if not code and complete_at(account):
             job.log.steps.keep(text)
         failures = job.features[FirstCause].newest_failures
-        is_refused = hard.incident is not None and hard.incident.is_refusal
         text += remedy_note(job.spec.config, end, failures)
-        if code and hard.durable is None and not (is_amended or is_refused):
+        if code and hard.durable is None and not (is_amended or refusal):
             text += refusal_note(job.spec.command.without_attach, failures)
         text += log_note(job.spec, end, failures)
         text += left_behind_note(job.log.summary)
         if hard.ends_on_hardware:
             text += job.features[JobBadHosts].end_note()
-        text = refusal_lines(text, (one for _, one in failures.values()))
+        text = after_refusal(text, refusal)
         summary = self._summary(await self._commands(code))
         if code != EXIT_FORCED and (lost := await job.directories.end_text(hard.durable)):
             # After EXIT_SAVED a scheduler would run the job again, although it can't resume.
@@ -116,7 +118,7 @@ class LaunchEnd(JobFeature):
             job.log.announce(Notice("info", text, {}))
         helped = job.spec.asks_for_help and not (end.exit_code or account.step)
         complete = not (end.exit_code or account.incidents) and complete_at(account)
-        has_not_run = is_refused and not (account.running_s or account.incidents)
+        has_not_run = refusal and not (account.running_s or account.incidents)
         if not (complete or helped or has_not_run):
             job.log.announce(summary)
         # This follows the summary, because users and schedulers look at the last line.
@@ -146,7 +148,8 @@ class LaunchEnd(JobFeature):
         lines = []
         if code != EXIT_FORCED and any(one.outcome == "new" for one in choices):
             read = partial(read_kept_runs, Path(run_dir))
-            if kept := await off_loop(briefly, read, None, _KEPT_TIMEOUT_S):
+            kept = await off_loop(briefly, read, None, _KEPT_TIMEOUT_S)
+            if kept is not None and kept.sizes:
                 lines.append(kept.text(run_dir))
         if how := next((one.new_run for one in choices if one.new_run), ""):
             lines.append(f"for a new run from step 0: {how}")

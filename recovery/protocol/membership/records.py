@@ -47,9 +47,9 @@ class OpenIncident:
     samples_lost: int = 0
 
     @property
-    def is_refusal(self) -> bool:
-        """Whether nothing has failed, except that the ranks have refused the launch."""
-        return Trouble(self.failures, self.nodes).is_refusal
+    def refusal(self) -> str:
+        """See :attr:`Trouble.refusal`."""
+        return Trouble(self.failures, self.nodes).refusal
 
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
         """A copy with later failures added: the first report seldom names the root cause."""

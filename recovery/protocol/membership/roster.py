@@ -60,12 +60,13 @@ class Trouble:
         return Trouble(tuple(f for f in found if f.cause == first[f.kind]))
 
     @property
-    def is_refusal(self) -> bool:
-        """Whether nothing has failed, except that the ranks have refused the launch."""
+    def refusal(self) -> str:
+        """The ranks' words, if they have refused the launch and nothing has failed; else ""."""
         telling = self.telling()
         # After a resize, the job goes back to its last size instead of ending.
         refused = (f.refused and f.kind == FailureKind.USAGE for f in telling.failures)
-        return bool(telling) and not telling.nodes and all(refused)
+        is_refusal = telling.failures and not telling.nodes and all(refused)
+        return telling.failures[0].cause if is_refusal else ""
 
     @property
     def exit_code(self) -> int:

@@ -325,10 +325,20 @@ class Chooser:
         if match.verdict is OTHER:
             return self._starting(self._next_number, messages.why_new(facts, match.reason), facts)
         has_loaded = self._call.expects_state is False and self._call.from_checkpoint
-        if has_loaded or (path := self.path_of(facts.record)) is None:
-            name = "it" if facts.record.is_one_of_several else facts.record.name
-            return self._starting(facts.record.number, f"{name} has no checkpoint", facts)
+        path = self.path_of(facts.record)
+        if path is None and not any(one.is_one_of_several for one in self._saved):
+            return self._instead_of_freed(facts)
+        if has_loaded or path is None:
+            return self._starting(facts.record.number, "it has no checkpoint", facts)
         return self._continuing(facts, path)
+
+    def _instead_of_freed(self, facts: Facts) -> Choice:
+        """The launch is like an earlier run whose checkpoint is gone.  Its logs are not reused."""
+        record = facts.record
+        if facts.situation.run == str(record.number):
+            return Choice(refusal=messages.without_checkpoint(self._environment, record))
+        why = f"{record.name}, which it would continue, has no checkpoint any more"
+        return self._starting(self._next_number, why, facts)
 
     def _refusal(self, facts: Facts, reason: str) -> Choice:
         newest = facts.record is self._saved[-1] or bool(self._now.position or self._now.loop)
@@ -398,7 +408,8 @@ class Chooser:
         left_behind = self._left_behind(record) if why else ""
         text = messages.starts(record, why, from_checkpoint=self._call.from_checkpoint)
         is_kept = bool(why) and number == self._next_number
-        text += f". {left_behind}" if left_behind else ". Earlier runs are kept" * is_kept
+        kept = ". The earlier runs' checkpoints are kept" if is_kept else ""
+        text += f". {left_behind}" if left_behind else kept
         report = ChoiceReport("new", number, left_behind)
         return self._with_history(Choice(Source.NONE, number, text=text, report=report), None)
 

@@ -22,6 +22,7 @@ CLASS = "the class "
 CODE = "the code of "
 LOOP = "the loop in "
 SEED = "the seed"
+EVALUATION_DATA = "the evaluation data"
 # What a trainer is told to load, which it does only if the run has no state.
 START_WEIGHTS = "the pretrained checkpoint"
 START_STEP = "the step of the trainer's checkpoint to load"

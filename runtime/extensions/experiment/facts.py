@@ -107,8 +107,8 @@ class Changes:
             and f"the initial weights {self.trainable} are other ones"
         )
         found = (
-            *(self.loop, self.trainer, self.layers, *distinct(values), self.limits),
-            *(self.model, frozen, trainable, self.data, self.content, self.output, self.gone),
+            *(self.loop, self.trainer, self.layers, self.model, *distinct(values), self.limits),
+            *(frozen, trainable, self.data, self.content, self.output, self.gone),
             *(self.libraries, *distinct(sorted(self.drift, key=lambda one: not one.is_code))),
         )
         return [str(one) for one in found if one]

@@ -67,8 +67,9 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
     named = f"launch.run={record.number}", _OVERRIDE
     if facts.other_meaning:
         unchecked = f"'{_UNCHECKED}'" if environment.monitor else _UNCHECKED
-        go_on = "\n  To continue that run, undo the edit."
-        go_on += _way_out(environment, "continue it with the edit, unchecked", unchecked)
+        go_on = "\n  To continue that run, undo that change."
+        if not facts.changes.model:  # else the saved weights would not even fit
+            go_on += _way_out(environment, "continue it with the change, unchecked", unchecked)
     elif facts.has_no_step_for_edit:
         go_on = "\n  To train on, raise the limit."
         go_on += _way_out(environment, "get that run's state all the same", *named)
@@ -100,6 +101,12 @@ def cannot_leave(facts: Facts) -> str:
     if facts.finished:
         return COMPLETE
     return UNCLEAR
+
+
+def without_checkpoint(environment: RankEnvironment, record: Record) -> str:
+    """``launch.run`` names a run whose checkpoint is gone."""
+    text = f"this launch is refused, because {record.name} has no checkpoint to continue from."
+    return with_new_run(environment, text)
 
 
 def no_such_run(environment: RankEnvironment, saved: list[Record]) -> str:

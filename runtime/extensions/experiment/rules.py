@@ -31,7 +31,7 @@ UNCLEAR = "it may be either the same experiment or another one"
 IGNORED = "continuing would ignore a new value"
 LACKS_OUTPUT = "{run} has finished, but no longer has its result"
 NO_STEP = "its limit leaves no step to train"
-OTHER_MEANING = "the saved weights would give another model than the one that was trained"
+OTHER_MEANING = "it changes the model that the saved weights belong to"
 
 
 @dataclass(frozen=True, slots=True)

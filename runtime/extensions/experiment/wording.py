@@ -6,7 +6,12 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ftrain.runtime.extensions.experiment.differences import DIGEST, Difference, distinct
+from ftrain.runtime.extensions.experiment.differences import (
+    DIGEST,
+    EVALUATION_DATA,
+    Difference,
+    distinct,
+)
 from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Folder, OtherWeights
 from ftrain.runtime.extensions.experiment.records import ANOTHER_LIMIT, OTHER_DATA, PastChange
 from ftrain.runtime.script.arguments import ArgumentChange, argument_changes
@@ -47,9 +52,10 @@ def past_change(facts: Facts, step: int) -> PastChange | None:
     """
     changes = worth_naming(facts)
     code = tuple(one for one in changes.drift if one.is_code)
+    values = tuple(one for one in changes.values if not _is_evaluation_data(one))
     found = {
-        OTHER_DATA: changes.data or changes.content,
-        "other settings": changes.values or changes.trainer or changes.layers,
+        OTHER_DATA: changes.data or changes.content or values != changes.values,
+        "other settings": values or changes.trainer or changes.layers,
         ANOTHER_LIMIT: changes.limits,
         "other initial weights": changes.trainable,
         "other code": code,
@@ -58,8 +64,10 @@ def past_change(facts: Facts, step: int) -> PastChange | None:
     if not kinds:
         return None
     arguments = [one for one in _arguments(facts) if not _is_output(one)]
-    rest = _beyond(arguments, changes)
+    rest = _beyond(arguments, replace(changes, values=values))
     settings = [*distinct(rest.values), *filter(None, [rest.limits]), *code]
+    # "max_epochs: 3 -> 5" says more about the earlier steps than "--max_epochs 5 (new)".
+    arguments = [one for one in arguments if not any(_is_named(own, one) for own in settings)]
     details = [*map(str, arguments), *map(_before_and_after, settings)]
     text = _listed([_shortened(one) for one in details[:_KEPT]], len(details))
     return PastChange(step=step, kinds=kinds, details=text)
@@ -105,9 +113,12 @@ def _beyond(arguments: Sequence[ArgumentChange], changes: Changes) -> Changes:
             return False
         return not any(_repeats(one, argument) for argument in arguments)
 
+    values = [one for one in changes.values if is_news(one) and not _is_evaluation_data(one)]
+    if any(map(_is_evaluation_data, changes.values)):  # in place of the fields of its summary
+        values.append(Difference(EVALUATION_DATA, DIGEST, DIGEST))
     return replace(
         changes,
-        values=tuple(filter(is_news, changes.values)),
+        values=tuple(values),
         drift=tuple(filter(is_news, changes.drift)),
         limits=changes.limits if changes.limits and is_news(changes.limits) else None,
         output="" if any(map(_is_output, arguments)) else changes.output,
@@ -116,9 +127,16 @@ def _beyond(arguments: Sequence[ArgumentChange], changes: Changes) -> Changes:
 
 def _repeats(one: Difference, argument: ArgumentChange) -> bool:
     """An argument that only one launch has does not tell the other launch's value."""
-    is_same_name = one.name.rpartition(".")[2] == argument.setting.rpartition(".")[2]
     is_same_value = one.numbers is not None and one.numbers == argument.numbers
-    return bool(argument.before and argument.after) and (is_same_name or is_same_value)
+    return bool(argument.before and argument.after) and (_is_named(one, argument) or is_same_value)
+
+
+def _is_named(one: Difference, argument: ArgumentChange) -> bool:
+    return one.name.rpartition(".")[2] == argument.setting.rpartition(".")[2]
+
+
+def _is_evaluation_data(one: Difference) -> bool:
+    return one.name.startswith(EVALUATION_DATA)
 
 
 def _is_output(argument: ArgumentChange) -> bool:

@@ -251,7 +251,7 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
     for manifest in (tmp_path / "run" / "checkpoints").glob("*/6.json"):
         manifest.unlink()
     lost = stages("a", "6")  # the first stage trains again, and the second one continues
-    assert "because run 1 (output first) has no checkpoint" in lost
+    assert "because it has no checkpoint" in lost
     assert ("step first 1" in lost, "step second 1" in lost) == (True, False)
     assert weights(lost) == plain("a", "6")
     longer = stages("a", "8")  # now the second one's result is outdated
@@ -390,6 +390,7 @@ def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path)
     commands = [one for one in lines if "ftrain launch" in one]
     assert [one.split()[2] for one in commands] == ["--continue", "--new"]
     assert all(one.startswith("    ftrain") and one.endswith(" --lr 0.5") for one in commands)
+    assert lines[-1] == commands[-1]
     assert "incident" not in refused.shown
     assert read_status(refused.run_dir).incidents.lines() == []
     assert not refused.events("failed_start")
@@ -413,7 +414,10 @@ def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path)
     anew = run_printed(commands[1])
     assert "trains 0" in anew
     assert "found several saved runs; whether to" not in anew  # it has --new
-    size, prune = re.search(r"kept: 2 earlier runs, in (.*) of .*: ftrain (.*)\n$", anew).groups()
+    size, prune = re.search(
+        r"kept: (.*) of checkpoints of runs 1-2\. .*: ftrain (.*)\n$", anew
+    ).groups()
     assert f"of {size} deleted" in ftrain(*shlex.split(prune))
     status = ftrain("status", first.run_dir)
     assert ("kept:" in status, "pinned" in status) == (False, False)
+    assert status.endswith("no checkpoint is left of runs 1-2\n")

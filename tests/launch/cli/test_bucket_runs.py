@@ -127,11 +127,11 @@ def test_a_prefix_shows_a_runs_changes_and_frees_an_earlier_run(run, shown, expo
     assert (newest[:6], change) == ("run 2:", "  the first 10 steps had other data")
     assert export(run.uri)[1][1] == "in run 2, the first 10 steps had other data"
     assert kept.endswith(f"To free that: ftrain checkpoints prune {run.uri} --runs 1")
-    size = status(run.uri)[1]["kept"]["nbytes"]
+    size = status(run.uri)[1]["kept"]["sizes"]["1"]
     removed = shown.told("prune", run.uri, "--runs", "1")["removed"]
     assert [one["step"] for one in removed] == [60, 50]
     assert sum(one["bytes"] for one in removed) == size
-    assert status(run.uri)[1]["kept"] is None
+    assert status(run.uri)[0][-1] == "no checkpoint is left of run 1"
 
 
 def remarks(shown, place, code=0):
@@ -169,7 +169,7 @@ def test_a_prefix_has_the_runs_of_its_directory(run, shown, export, status, reco
     assert lines[3:] == [
         "run 1: finished, steps 0 to 60, checkpoint 60 is pinned",
         "run 2: unfinished, from step 0 (stored as 60)",
-        f"kept: 1 earlier run, in {size_text(told['kept']['nbytes'])} of checkpoints. "
+        f"kept: {size_text(told['kept']['sizes']['1'])} of checkpoints of run 1. "
         f"To free that: ftrain checkpoints prune {run.uri} --runs 1",
     ]
     assert (told["step"], told["finished"]) == (100, False)

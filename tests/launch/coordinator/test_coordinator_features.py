@@ -55,7 +55,7 @@ from ftrain.recovery.protocol.membership.effects import (
     PlanHandover,
     Publish,
 )
-from ftrain.recovery.protocol.membership.records import MembershipHard
+from ftrain.recovery.protocol.membership.records import MembershipHard, OpenIncident
 from ftrain.recovery.protocol.membership.roster import places_of
 from ftrain.recovery.protocol.membership.transitions import Phase
 from ftrain.recovery.protocol.restore_policy import RestoreDecision
@@ -403,7 +403,7 @@ def test_an_incident_that_ends_with_the_job_is_logged(job):
     incidents = Incidents(job)
     incidents.on_end(EndJob(0, "done"))
     job.log.write.assert_not_called()
-    job.change(incident=SimpleNamespace(step=7, cause="rank 1 was killed"))
+    job.change(incident=OpenIncident(1, 7, "rank 1 was killed"))
     job.features[standard.JobHardware].close_incident.return_value = ()
     incidents.on_end(EndJob(1, "failed"))
     event = job.log.write.call_args.args[0]

@@ -65,10 +65,10 @@ def test_a_refusal_blames_no_rank_and_hides_no_failure() -> None:
     job, _ = running(max_restarts=3)
     job.say(1, failures=(refusal, lost_peer))
     assert job.effects == [EndJob(2, refusal.cause)]
-    assert Trouble((refusal, lost_peer)).is_refusal
-    assert not Trouble((refusal, RankFailure(0, "signal", "SIGKILL", 4))).is_refusal
-    assert not Trouble((refusal,), ((2, "was lost"),)).is_refusal
-    assert not Trouble().is_refusal
+    assert Trouble((refusal, lost_peer)).refusal == refusal.cause
+    assert not Trouble((refusal, RankFailure(0, "signal", "SIGKILL", 4))).refusal
+    assert not Trouble((refusal,), ((2, "was lost"),)).refusal
+    assert not Trouble().refusal
 
 
 def test_a_mistake_is_told_once_although_each_rank_has_other_words_for_it() -> None:

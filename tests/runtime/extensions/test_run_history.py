@@ -108,7 +108,7 @@ def test_a_new_output_folder_is_named_as_the_reason():
     shown = run_launch(Plan(folder="b"), TRAINER, 1, "auto").shown
     assert (
         "because it has another output folder than run 1 (output out/a), which has finished: "
-        "--output_dir=out/a -> --output_dir=out/b. Earlier runs are kept"
+        "--output_dir=out/a -> --output_dir=out/b. The earlier runs' checkpoints are kept"
     ) in shown
 
 
@@ -142,19 +142,34 @@ def test_the_printed_command_frees_the_size_that_it_names(loop, capsys):
     plans = [Plan(lr=rate) for rate in (0.1, 0.2, 0.3, 0.4)]
     last = [run_launch(plan, loop, 0, "auto") for plan in plans][-1]
     assert checkpoints(["prune", STORE, "--runs=2", "--dry-run"]) == 0
-    assert kept().numbers == (1, 2, 3)
+    assert kept().sizes.keys() == {1, 2, 3}
     assert checkpoints(["prune", STORE, "--runs=2"]) == 0
     before, found = stored_bytes(), kept()
     command = found.text(STORE).partition(": ftrain checkpoints ")[2]
     assert command == f"prune {STORE} --runs 1,3"
 
     assert checkpoints(shlex.split(command)) == 0
-    assert (before - stored_bytes(), kept()) == (found.nbytes, None)
+    assert before - stored_bytes() == sum(found.sizes.values())
+    assert kept().lines(STORE) == ["no checkpoint is left of runs 1-3"]
+    assert "run 1 (output out/a) has no checkpoint" in run_launch(plans[0], loop, 1, "1").refusal
     again = run_launch(plans[-1], loop, 1, "auto")
     assert (again.steps, again.last_weights) == ([], last.last_weights)
     first = run_launch(plans[0], loop, 2, "auto")
     assert first.steps == list(range(8))
-    assert "at step 0, because run 1 (output out/a) has no checkpoint" in first.shown
+    assert "because run 1 (output out/a), which it would continue, has no check" in first.shown
+    assert first.choices[0].run == 5
+    assert run_launch(plans[0], loop, 3, "auto").choices[0].outcome == "restored"
+
+
+def test_the_printed_command_spares_an_unfinished_run_or_says_that_it_does_not(capsys):
+    run_launch(Plan(), TRAINER, 0, "auto", stop_after=3)
+    run_launch(Plan(lr=0.2, folder="b"), TRAINER, 1, "auto")
+    assert "of run 1, unfinished. To give that up: " in kept().text(STORE)
+    run_launch(Plan(lr=0.3, folder="b"), TRAINER, 2, "auto")
+    assert "of runs 1-2. To free " in kept().text(STORE)
+    assert kept().text(STORE).endswith(" --runs 2")
+    assert checkpoints(["prune", STORE, "--runs=1", "--dry-run"]) == 0
+    assert "step 3 of run 1 (output out/a), which is unfinished\n" in capsys.readouterr().out
 
 
 def test_the_newest_run_and_the_users_pins_are_not_freed():
@@ -165,7 +180,7 @@ def test_the_newest_run_and_the_users_pins_are_not_freed():
     for runs, why in (("1-2", "run 2 is the newest"), ("7", "run 7 is not in"), ("2-1", "1-3,5")):
         with pytest.raises(ValueError, match=why):
             checkpoints(["prune", STORE, "--runs", runs])
-    assert kept().numbers == (1,)
+    assert kept().sizes.keys() == {1}
     assert checkpoints(["prune", STORE, "--runs=1"]) == 0
     assert [one.step for one in DurableStore(Path(STORE)).versions()] == [16, 3]
     assert parse_numbers("1-3, 5") == {1, 2, 3, 5}
