@@ -17,6 +17,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
+from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
 from ftrain.launch.common.checkpoints.saved_runs import SavedRuns, read_runs
 from ftrain.launch.common.output.formatting import size_text
 from ftrain.runtime.extensions.experiment.records import several_trainers
@@ -65,7 +66,8 @@ def kept_runs(
         return None
     newest = runs.records[-1]
     earlier = [one for one in runs.latest.values() if one.number != newest.number]
-    gone = tuple(one.number for one in earlier if runs.checkpoint_of(one.number) is None)
+    saved = {one.number for one in map(runs.holder, survey.versions) if one is not None}
+    gone = tuple(one.number for one in earlier if one.number not in saved)
     if newest.is_one_of_several:
         # A restart of the program needs the results of its finished trainers.
         earlier = [one for one in earlier if newest.ended and one.launch != newest.launch]
@@ -80,10 +82,11 @@ def kept_runs(
 
 
 def read_kept_runs(run_dir: Path) -> KeptRuns | None:
-    """:func:`kept_runs` of a run directory; None too if that can't be read.  Blocks."""
+    """:func:`kept_runs` of a run directory; None too if it can't tell.  Blocks."""
     with suppress(FtrainError, OSError):
         store = DurableStore(versions_folder(run_dir))
-        if several_trainers(store.directory):
+        # A job that uploads directly has its checkpoints only in the bucket.
+        if several_trainers(store.directory) and read_in_bucket(store.directory) is None:
             survey = store.survey()
             return kept_runs(survey, read_runs(store, survey), store.pinned())
     return None
