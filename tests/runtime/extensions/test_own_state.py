@@ -142,7 +142,7 @@ def test_a_script_may_load_its_own_later_weights_and_their_average(capsys):
 )
 def test_a_complete_run_is_not_the_result_of_another_experiment(limit, head, data, what):
     first = train(build(head=1.0), **limit)
-    with pytest.raises(ftrain.StateError, match=f"something else: the {what}.*is complete"):
+    with pytest.raises(ftrain.StateError, match=f"is complete.*\n.*: the {what}"):
         train(build(head=head), data, **limit)
     assert equal(train(build(head=1.0), **limit), first)
     longer = train(build(head=head), data, steps=8, epochs=2)  # a deliberate change
@@ -281,7 +281,9 @@ def test_a_damaged_checkpoint_of_an_earlier_trainer_names_its_remedy():
 def test_a_trainer_that_has_left_out_its_own_checkpoint_does_not_start_over():
     Trainer(build(head=1.0), 0, "out").run()
     forget_session()
-    with pytest.raises(ftrain.StateError, match=r"dataset has changed.*own checkpoint was left"):
+    with pytest.raises(
+        ftrain.StateError, match=r"own checkpoint was left.*\n.*dataset has changed"
+    ):
         Trainer(build(head=1.0), 1, "out").run()
 
 

@@ -246,10 +246,12 @@ def test_a_session_refuses_what_it_would_not_save_and_follows_a_new_schedule(cas
     assert re.match("UnsupportedError: .* frozen FP8 parameters", results["frozen"])
     assert re.match("UnsupportedError: .* as with delayed scaling", results["delayed"])
     assert re.match(
-        "StateError: .* was offloaded to the CPU in the saved", results["not offloaded"]
+        "LaunchRefusedError: .*\n.* was offloaded to the CPU in the saved", results["not offloaded"]
     )
     assert re.match("RestoreLimitError: .* a scale for each rank's slice", results["other slices"])
-    assert re.match(r"StateError: .*\(lr_decay_steps from 100 to 10\)", results["schedule"])
+    assert re.match(
+        r"LaunchRefusedError: .*\n.*\(lr_decay_steps from 100 to 10\)", results["schedule"]
+    )
     assert results["rates"][0] == results["rates"][1]
 
 
