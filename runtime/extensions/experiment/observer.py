@@ -114,7 +114,7 @@ class ExperimentObserver(StepObserver):
         self._mute("step_began")
         experiment = self._experiment
         is_continued = experiment.confirm(trains=True)
-        if self._run.data.dataset_changed:
+        if self._run.dataset.has_changed:
             experiment.record_other_data()
         if not is_continued:
             if experiment.record.changes:  # the last one may have shown only now

@@ -26,6 +26,7 @@ class DatasetWatch:
         if (source := position.resharder.shard_source) is not None:
             self._summary |= describe_shard(source, listed=source is position.data)
         self._seed = position.seed
+        self.has_changed = False  # since the restored snapshot, as far as the summaries tell
         parts = DataParts(position.data).parts.values() if stage else ()
         self._parts = [one for one in objects.values() if any(one is part for part in parts)]
         self._initial = b""
@@ -60,6 +61,7 @@ class DatasetWatch:
                 f"checkpoint.data_stage={stage + 1}. If the data should be the same, seed whatever "
                 "splits or shuffles it"
             )
+        self.has_changed = bool(change and saved)
         position.dataset_changed = bool(change)
         position.load(state)
         return True

@@ -421,3 +421,64 @@ def test_a_sessions_runs_are_kept_apart_and_the_printed_commands_go_on(tmp_path)
     status = ftrain("status", first.run_dir)
     assert ("kept:" in status, "pinned" in status) == (False, False)
     assert status.endswith("no checkpoint is left of runs 1-2\n")
+
+
+REPLACED_DATA = """
+import os, pathlib, signal, sys, torch, ftrain
+
+def loader():
+    rows = torch.arange(64.0).view(16, 4).sin() * float(pathlib.Path("data").read_text())
+    return torch.utils.data.DataLoader(torch.utils.data.TensorDataset(rows), 2)
+
+def after_step(step):
+    if step == 7 and pathlib.Path("data").read_text() == "1":
+        pathlib.Path("data").write_text("2")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+if sys.argv[1] == "session":
+    session = ftrain.Session(model=model, optimizer=optimizer, data=loader(), total_steps=12)
+    for step, (x,) in session.steps():
+        model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        after_step(step)
+else:
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            after_step(self.global_step)
+            return self.model(batch[0]).square().mean()
+
+        def configure_optimizers(self):
+            return optimizer
+
+        def train_dataloader(self):
+            return loader()
+
+    module = Module()
+    module.model = model
+    trainer = lightning.Trainer(max_steps=12, logger=False, enable_checkpointing=False)
+    ftrain.attach(trainer)
+    trainer.fit(module)
+"""
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("loop", ["session", "lightning"])
+def test_data_that_is_replaced_before_a_restart_stays_in_the_history(tmp_path, warm_imports, loop):
+    (tmp_path / "data").write_text("1")
+    options = {"arguments": [loop], "checks": ANY_CHECKS}
+    libraries = libraries_for("lightning")
+    with warm_imports(*libraries), launched(tmp_path, REPLACED_DATA, **options) as first:
+        assert first.wait() == 0
+    history = "in this run, the first 6 steps had other data"
+    assert f"\n  {history}\n  for a new run from step 0: ftrain launch --new " in first.shown
+    exported = ftrain(
+        "checkpoints", "export", "--to=torch", "--json", first.run_dir, tmp_path / "x"
+    )
+    assert json.loads(exported)["changes"] == ["the first 6 steps had other data"]
+    assert ftrain("status", first.run_dir).endswith(f"\n{history}\n")
