@@ -59,8 +59,9 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     pins = [(find_version(survey, store.name, step).key, True) for step in request.pin]
     pins += [(key, False) for step in request.unpin for key in _pinned_at(step, pinned, store.name)]
     runs = _earlier_runs(store, survey, request.runs)
-    of_runs = (pins_of(runs, request.runs) & pinned) - {key for key, _ in pins}
-    for key, wanted in (*pins, *((key, False) for key in of_runs)):
+    # The user's own --pin and --unpin come last, and so decide.
+    of_runs = [(key, False) for key in pins_of(runs, request.runs) & pinned]
+    for key, wanted in (*of_runs, *pins):
         (pinned.add if wanted else pinned.discard)(key)
         if not request.dry_run:
             store.pin(key, pinned=wanted)

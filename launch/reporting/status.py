@@ -64,7 +64,7 @@ from ftrain.launch.reporting.trainers import (
     step_text,
     trainer_at,
     trainer_lines,
-    trainer_status,
+    trainers_in,
 )
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
 from ftrain.runtime.extensions.experiment.new_runs import is_stopped_by_hand
@@ -284,7 +284,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         waits=waits,
         lapses=open_lapses(nodes, summary),
         diloco=read_diloco([path]),
-        trainers=tuple(map(trainer_status, records)) if len(records) > 1 else (),
+        trainers=trainers_in(records),
         state=hosts.state if running or over else RunState.WAITING,
         reason=hosts.doubt or reason if over else "",
         coordinator_up=hosts.coordinator_up,

@@ -83,7 +83,11 @@ def read_step_numbers(run_dir: str) -> StepNumbers:
 
 def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
     """The directory's runs and trainers, oldest first; empty if it has only one."""
-    records = records_of(run_dir)
+    return trainers_in(records_of(run_dir))
+
+
+def trainers_in(records: Sequence[Record]) -> tuple[TrainerStatus, ...]:
+    """What the commands show of the records; empty for a single one, which needs no label."""
     return tuple(map(trainer_status, records)) if len(records) > 1 else ()
 
 

@@ -372,11 +372,15 @@ def _limit_difference(
 ) -> Difference:
     """The limits that differ, under the names that the user knows."""
     names = chain(situation.limit_names, repeat(_LIMIT))
-    pairs = zip(map(_number_text, saved.limits), map(_number_text, now.limits), strict=False)
-    found = [Difference(name, *pair) for pair, name in zip(pairs, names, strict=False)]
-    found = [one for one in found if one.before != one.after]
-    if len(found) <= 1:
-        return (found or [one for one in of_loop if one.is_limit])[0]
+    found = [
+        Difference(name, _number_text(old), _number_text(new))
+        for name, old, new in zip(names, saved.limits, now.limits, strict=False)
+        if old != new
+    ]
+    if not found:  # the loop counts its steps or epochs by itself
+        return next(one for one in of_loop if one.is_limit)
+    if len(found) == 1:
+        return found[0]
     # As max_steps in place of num_train_epochs.
     before = " or ".join(f"{one.name}={one.before}" for one in found if one.before)
     after = " or ".join(f"{one.name}={one.after}" for one in found if one.after)
@@ -384,7 +388,7 @@ def _limit_difference(
 
 
 def _number_text(limit: float | None) -> str | None:
-    return None if limit is None else f"{limit:.17g}" if limit % 1 == 0 else str(limit)
+    return None if limit is None else f"{limit:.12g}"
 
 
 def _is_of_schedule(one: Difference, now: Identity) -> bool:

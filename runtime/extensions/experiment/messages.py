@@ -38,7 +38,7 @@ def _typed(environment: RankEnvironment, *options: str) -> str:
     return context.command.with_options(" ".join(options)) if context else ""
 
 
-def _way_out(environment: RankEnvironment, purpose: str, *options: str) -> str:
+def _how_to(environment: RankEnvironment, purpose: str, *options: str) -> str:
     """The lines of a refusal that say how to reach a ``purpose``.  The command has its own."""
     if typed := _typed(environment, *options):
         return f"\n  To {purpose}:\n    {typed}"
@@ -69,13 +69,13 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
         unchecked = f"'{_UNCHECKED}'" if environment.monitor else _UNCHECKED
         go_on = "\n  To continue that run, undo that change."
         if not facts.changes.model:  # else the saved weights would not even fit
-            go_on += _way_out(environment, "continue it with the change, unchecked", unchecked)
+            go_on += _how_to(environment, "continue it with the change, unchecked", unchecked)
     elif facts.has_no_step_for_edit:
         go_on = "\n  To train on, raise the limit."
-        go_on += _way_out(environment, "get that run's state all the same", *named)
+        go_on += _how_to(environment, "get that run's state all the same", *named)
     else:
         options = ("--continue",) if newest else named
-        go_on = _way_out(environment, "continue that run with this launch's values", *options)
+        go_on = _how_to(environment, "continue that run with this launch's values", *options)
     # The launcher has named the run directory already.
     where = "" if environment.monitor else f" in {environment.run_dir}"
     differs = f"\n  It differs from {record.name}{where}: {what_differs(facts)}"
@@ -93,7 +93,7 @@ def with_new_run(environment: RankEnvironment, text: str) -> str:
     purpose = "start a new run from step 0"
     if environment.config.fleet.coordinator:
         return f"{text}\n  To {purpose}, {new_run(environment)}"
-    return text + _way_out(environment, purpose, "--new")
+    return text + _how_to(environment, purpose, "--new")
 
 
 def cannot_leave(facts: Facts) -> str:
@@ -138,11 +138,12 @@ def why_new(facts: Facts, reason: str) -> str:
 
 def report_of(environment: RankEnvironment, record: Record, *, is_new: bool) -> ChoiceReport:
     """For the launch's last lines: it continues ``record``, whose last change ``is_new``."""
-    in_fleet = environment.config.fleet.coordinator
-    command = ("" if in_fleet else _typed(environment, "--new")) or new_run(environment)
-    return ChoiceReport(
-        "continued", record.number, history=record.brief_history(), new_run=command * is_new
-    )
+    report = ChoiceReport("continued", record.number, history=record.brief_history())
+    if not is_new:
+        return report
+    # A replica group can't start a new run with --new.
+    command = "" if environment.config.fleet.coordinator else _typed(environment, "--new")
+    return replace(report, new_run=command or new_run(environment))
 
 
 def left_behind(environment: RankEnvironment, record: Record, step: int) -> str:
@@ -168,8 +169,10 @@ def continues(environment: RankEnvironment, facts: Facts, step: int, source: str
     text = f"resumes at step {step} from {source}" if source else "this launch continues the run"
     # Under the launcher, the launch's last lines have the history.
     history = "" if environment.context else facts.record.brief_history()
+    if history and not changes.texts():
+        return f"{text}; {history}"
     if not changes.texts():
-        return f"{text}; {history}" if history else text if source else ""
+        return text if source else ""
     values = " and this launch's values" if facts.asks_to_continue and changes.ignored else ""
     text += f", with its {kept}{values}{although(facts, changes)}"
     text += f". Before that, {history}" * bool(history)

@@ -106,12 +106,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         """For messages: "run 2 (output out)", or in a program of several trainers "trainer 2
         (Trainer, fold=1, output out1)"."""
         one = self.identity
-        is_one_of_several = self.is_one_of_several
-        parts = [one.trainer] if is_one_of_several else []
+        parts = [one.trainer] if self.is_one_of_several else []
         parts += [f"{key}={value}" for key, value in one.loop.items()]
         if one.output:
             parts.append(f"output {_distinct_part(one)}")
-        text = f"{'trainer' if is_one_of_several else 'run'} {self.number}"
+        text = f"{'trainer' if self.is_one_of_several else 'run'} {self.number}"
         text += f" ({', '.join(parts)})" if parts else ""
         return "".join(character if character.isprintable() else "?" for character in text)
 

@@ -18,9 +18,9 @@ from ftrain.runtime.script.arguments import ArgumentChange, argument_changes
 from ftrain.runtime.script.generated import is_same_text
 from ftrain.runtime.script.guesses import Rules, is_harmless
 
-_SHOWN = 3  # differences in one line
-_KEPT = 2  # details of a change in the run's history
-_KEPT_CHARACTERS_MAX = 100
+_SHOWN_MAX = 3  # differences in one line
+_DETAILS_MAX = 2  # details of a change in the run's history
+_DETAIL_CHARACTERS_MAX = 100
 
 
 def what_differs(facts: Facts, changes: Changes | None = None) -> str:
@@ -34,7 +34,7 @@ def what_differs(facts: Facts, changes: Changes | None = None) -> str:
     arguments = _arguments(facts)
     others = _beyond(arguments, changes).texts()
     # The reason for a refusal may be among the others, so the arguments never crowd them out.
-    shown = [*map(str, arguments[:_SHOWN]), *others[: max(1, _SHOWN - len(arguments))]]
+    shown = [*map(str, arguments[:_SHOWN_MAX]), *others[: max(1, _SHOWN_MAX - len(arguments))]]
     return _listed(shown, len(arguments) + len(others))
 
 
@@ -69,7 +69,7 @@ def past_change(facts: Facts, step: int) -> PastChange | None:
     # "max_epochs: 3 -> 5" says more about the earlier steps than "--max_epochs 5 (new)".
     arguments = [one for one in arguments if not any(_is_named(own, one) for own in settings)]
     details = [*map(str, arguments), *map(_before_and_after, settings)]
-    text = _listed([_shortened(one) for one in details[:_KEPT]], len(details))
+    text = _listed([_shortened(one) for one in details[:_DETAILS_MAX]], len(details))
     return PastChange(step=step, kinds=kinds, details=text)
 
 
@@ -106,21 +106,21 @@ def _arguments(facts: Facts) -> list[ArgumentChange]:
 def _beyond(arguments: Sequence[ArgumentChange], changes: Changes) -> Changes:
     """``changes`` without those that repeat an argument, or only follow from other parameters."""
 
-    def is_news(one: Difference) -> bool:
+    def adds_something(one: Difference) -> bool:
         # Added or wrapped layers change the attributes of many classes, such as Linear.in_features.
         is_of_layers = one.name[:1].isupper() or not one.in_both
         if changes.model and is_of_layers and one not in changes.meaning:
             return False
         return not any(_repeats(one, argument) for argument in arguments)
 
-    values = [one for one in changes.values if is_news(one) and not _is_evaluation_data(one)]
+    values = [one for one in changes.values if adds_something(one) and not _is_evaluation_data(one)]
     if any(map(_is_evaluation_data, changes.values)):  # in place of the fields of its summary
         values.append(Difference(EVALUATION_DATA, DIGEST, DIGEST))
     return replace(
         changes,
         values=tuple(values),
-        drift=tuple(filter(is_news, changes.drift)),
-        limits=changes.limits if changes.limits and is_news(changes.limits) else None,
+        drift=tuple(filter(adds_something, changes.drift)),
+        limits=changes.limits if changes.limits and adds_something(changes.limits) else None,
         output="" if any(map(_is_output, arguments)) else changes.output,
     )
 
@@ -154,7 +154,7 @@ def _before_and_after(one: Difference) -> str:
 
 def _shortened(text: str) -> str:
     text = "".join(character if character.isprintable() else "?" for character in text)
-    return text if len(text) <= _KEPT_CHARACTERS_MAX else f"{text[:_KEPT_CHARACTERS_MAX]}…"
+    return text if len(text) <= _DETAIL_CHARACTERS_MAX else f"{text[:_DETAIL_CHARACTERS_MAX]}…"
 
 
 def _listed(shown: Sequence[str], total: int) -> str:
