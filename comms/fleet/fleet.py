@@ -44,9 +44,9 @@ from ftrain.comms.fleet.protocol.messages import (
     Decision,
     Farewell,
     GroupState,
+    MatchingSettings,
     MeasureLink,
     Stall,
-    Terms,
     Verdict,
 )
 from ftrain.comms.fleet.protocol.peer import (
@@ -123,7 +123,7 @@ class Fleet:
         rank: int = 0,
         ranks: int = 1,
         ways: Sequence[str] = (),
-        terms: Terms = (),
+        terms: MatchingSettings = (),
         launch: str = "",
         ending: Callable[[], bool] = lambda: False,
         settings: FleetSettings | None = None,
@@ -182,7 +182,7 @@ class Fleet:
             from_inside=self.access.from_inside,
         )
 
-    def _new_machine(self, terms: Terms, launch: str) -> FleetPeer:
+    def _new_machine(self, terms: MatchingSettings, launch: str) -> FleetPeer:
         return FleetPeer(
             self._rendezvous.place,
             terms=terms,

@@ -257,7 +257,7 @@ class StepDriver:
             self._fleet_pauses = not self._stop_criteria()  # met or not: groups may disagree
             model, whole = held["model"], self.group.mixed
             self.ftrain_replica_terms = {
-                **self.group.terms,
+                **self.group.matching_settings,
                 "the trainer's limit": self.limits,
                 "the hash of the frozen (base) weights": frozen_digest(model, whole=whole),
             }

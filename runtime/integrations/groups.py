@@ -106,7 +106,7 @@ class TrainerGroup:
         }
 
     @property
-    def terms(self) -> dict[str, int]:
+    def matching_settings(self) -> dict[str, int]:
         """:attr:`layout`, as a group that differs is told of it."""
         hint = " (give max_steps if the groups' batches differ in size)" * self.mixed
         return {name + hint * ("an epoch" in name): value for name, value in self.layout.items()}
@@ -171,7 +171,11 @@ class TrainerGroup:
             return False
         lifecycle.strategy.expect_passes(min(self._accumulate, self.batches - done))
         present = len(lifecycle.strategy.groups)
-        if self._by_epochs and lifecycle.run.data.dealt and present > self._epoch_groups:
+        if (
+            self._by_epochs
+            and lifecycle.run.data.sharded_over_groups
+            and present > self._epoch_groups
+        ):
             lifecycle.warn(
                 f"{present} replica groups train, and fleet.epoch_groups is {self._epoch_groups}, "
                 "so each of the trainer's epochs makes more than one pass over the data"

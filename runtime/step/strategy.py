@@ -53,9 +53,9 @@ class ReplicaStrategy:
         self._passes = 0  # completed backward passes of the current optimizer step
         self._end_requested = False
         # What must be equal in all groups, whatever the strategy.  A trainer adds its own.
-        self._run_terms: dict[str, object] = {"total_steps": context.run.total_steps}
+        self._run_settings: dict[str, object] = {"total_steps": context.run.total_steps}
         for one in context.run.training.objects.values():
-            self._run_terms |= getattr(one, "__dict__", {}).get("ftrain_replica_terms", {})
+            self._run_settings |= getattr(one, "__dict__", {}).get("ftrain_replica_terms", {})
 
     @property
     def connected(self) -> bool:
@@ -100,8 +100,8 @@ class ReplicaStrategy:
 
     def _end_state(self) -> dict[str, Any]:
         """For :meth:`state`: an early end that was requested or has happened."""
-        ended = self._context.run.total_steps != self._run_terms["total_steps"]
-        return {"end": [str(self._run_terms), ended]} if ended or self._end_requested else {}
+        ended = self._context.run.total_steps != self._run_settings["total_steps"]
+        return {"end": [str(self._run_settings), ended]} if ended or self._end_requested else {}
 
     def _load_own_end(self, saved: Mapping[str, Any]) -> None:
         """Restore an early end, unless a trainer that paused in an earlier launch continues."""
@@ -112,7 +112,7 @@ class ReplicaStrategy:
     def _load_end(self, saved: Mapping[str, Any]) -> None:
         """Restore an early end, unless the run's limits have changed since."""
         terms, ended = saved.get("end", ("", False))
-        if terms == str(self._run_terms):
+        if terms == str(self._run_settings):
             self._end_requested = True
             if ended:
                 self._end_here()

@@ -68,7 +68,7 @@ class Group:
         self.alive, self.stalled_s, self.round = True, 0.0, 0
         self.record, self.progress = Record(), Progress(since=[0] * self.schedule.fragments)
         self.attendance, self.missed, self.result, self.poll_s = None, deque(), None, 0.0
-        data = SimpleNamespace(idle=False, index=-1, deal_turns=lambda turns: None)
+        data = SimpleNamespace(idle=False, index=-1, shard_turns=lambda turns: None)
         self.run = SimpleNamespace(step=0, data=data, training=SimpleNamespace(objects={}))
         self.pace, self.stopwatch = pace.OwnPace(self.run, self.schedule, str), pace.Stopwatch()
         self.unsent = [0] * self.schedule.fragments  # samples, counted apart from the product

@@ -20,7 +20,7 @@ AHEAD_MAX = 65536  # operations that a peer may have begun before another one
 LOST_MAX = 64  # neighbours that a peer speaks of, the newest
 WHY_CHARS_MAX = 500  # of a reason
 
-Terms = tuple[tuple[str, str], ...]
+MatchingSettings = tuple[tuple[str, str], ...]
 """Names and values of settings that have to be equal in all members."""
 
 Counts = tuple[tuple[int, int], ...]
@@ -93,7 +93,7 @@ class PeerStatus:
     leaving: bool = False
     ended_s: float = 0.0  # unix time at which it had made the run's last step, as all had
     pong: int = 0  # newest ping that it heard
-    terms: Terms = ()
+    terms: MatchingSettings = ()
     launch: str = ""  # that its process belongs to, in all its lives
     unacknowledged: int | None = None  # its right neighbour, while TCP retransmits to it in vain
     state: GroupState = GroupState()

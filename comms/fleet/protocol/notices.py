@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from ftrain.comms.fleet.protocol.messages import Farewell, KnownStep, Terms, View
+from ftrain.comms.fleet.protocol.messages import Farewell, KnownStep, MatchingSettings, View
 from ftrain.comms.fleet.protocol.routing import Link
 from ftrain.comms.protocol.messages import Notice
 
 
 def refusal(
-    member: int, terms: Terms, wanted: Terms, *, run_ended: bool
+    member: int, terms: MatchingSettings, wanted: MatchingSettings, *, run_ended: bool
 ) -> tuple[str, Farewell] | None:
     """Why a member may not join and whether it may retry, or None if it may join."""
     if run_ended:
@@ -18,7 +18,7 @@ def refusal(
     return None if terms == wanted else (_difference(member, terms, wanted), Farewell.UNFIT)
 
 
-def _difference(member: int, terms: Terms, wanted: Terms) -> str:
+def _difference(member: int, terms: MatchingSettings, wanted: MatchingSettings) -> str:
     shared = {name for name, _ in terms} & {name for name, _ in wanted}
     if any(one[0] in shared and one not in wanted for one in terms):
         # A setting differs.  Those that only one side reports are its consequence: leave them out.

@@ -18,12 +18,12 @@ from ftrain.comms.fleet.protocol.messages import (
     FleetDirective,
     GroupState,
     Lost,
+    MatchingSettings,
     OpState,
     Order,
     PeerStatus,
     Stage,
     Stall,
-    Terms,
 )
 from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.protocol.ready import Address, Ready
@@ -109,7 +109,7 @@ class FleetPeer:
         self,
         place: Place,
         *,
-        terms: Terms = (),
+        terms: MatchingSettings = (),
         launch: str = "",
         resend_ticks: int = 5,
         hold_ticks: int = 10,

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from ftrain.comms.errors import AuthenticationError, PeerLostError, SessionError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.fleet import Fleet
-from ftrain.comms.fleet.protocol.messages import GroupState, Terms
+from ftrain.comms.fleet.protocol.messages import GroupState, MatchingSettings
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.fleet.site_advice import coordinator_advice
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
@@ -69,7 +69,7 @@ class FleetConnection:
     def __init__(
         self,
         place: FleetPlace,
-        terms: Terms,
+        terms: MatchingSettings,
         ending: Callable[[], bool],
         settings: FleetSettings,
         step: Callable[[], int] = lambda: -1,

@@ -37,13 +37,13 @@ def assign_data(data: DataPosition, environment: RankEnvironment, shard: bool | 
     if context is None or not context.config.fleet.coordinator:
         return
     data.join_group(group_of(environment), shard=shard is None or shard)
-    if shard and not data.dealt:
+    if shard and not data.sharded_over_groups:
         raise SessionError(
             "Session(shard_data=True) needs a DataLoader with shuffle=True, no sampler, or a "
             "DistributedSampler over the ranks of one group: shard other data by "
             "ftrain.replica_group(), and pass shard_data=False"
         )
-    if shard is None and _asked and data.dealt and environment.rank == 0:
+    if shard is None and _asked and data.sharded_over_groups and environment.rank == 0:
         warnings.warn(
             "the script called ftrain.replica_group(), and ftrain shards its DataLoader over the "
             "replica groups: pass Session(shard_data=False) if each group has a dataset of its "

@@ -20,7 +20,7 @@ from ftrain.comms.errors import (
     SessionError,
 )
 from ftrain.comms.fleet.operations import FleetOp
-from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.messages import MatchingSettings
 from ftrain.comms.fleet.protocol.ring.ring import Kind
 from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
 from ftrain.comms.fleet.ring.work import Work
@@ -63,7 +63,7 @@ class FleetMember:
         parameters: list[torch.Tensor],
         modules: Sequence[DistributedDataParallel] = (),
         batch: Batch = Batch(),  # noqa: B008 - it is frozen
-        terms: Terms = (),
+        terms: MatchingSettings = (),
         waiting: Callable[[], AbstractContextManager[None]] = nullcontext,
         rates: Callable[[], Sequence[float]] = tuple,
         stopping: Callable[[], bool] = lambda: False,

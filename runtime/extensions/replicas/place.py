@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.fleet.access import run_of
-from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.messages import MatchingSettings
 from ftrain.comms.transport.addresses import format_address
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
@@ -85,7 +85,7 @@ def fleet_member(
 ) -> FleetMember:
     """Create the member, which has yet to join; ``terms``: more settings that must match."""
     parameters = parameters_of(optimizers)
-    alike = terms_of(batch, optimizers, parameters, terms)
+    alike = matching_settings_of(batch, optimizers, parameters, terms)
     return FleetMember(
         place,
         parameters,
@@ -100,12 +100,12 @@ def fleet_member(
     )
 
 
-def terms_of(
+def matching_settings_of(
     batch: Batch,
     optimizers: Mapping[str, torch.optim.Optimizer],
     parameters: Sequence[torch.Tensor],
     more: Mapping[str, object],
-) -> Terms:
+) -> MatchingSettings:
     """What has to be equal in all replica groups, for sums and steps to mean the same."""
     kinds = Counter(type(one).__name__ for one in optimizers.values())
     terms = {

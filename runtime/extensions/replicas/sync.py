@@ -82,7 +82,7 @@ class SyncStrategy(ReplicaStrategy):
             run.training.optimizers,
             run.ddp.modules,
             context.batch,
-            terms={**self._run_terms, **run.data.terms()},
+            terms={**self._run_settings, **run.data.matching_settings()},
             waiting=context.waiting,
             stopping=context.stopping,
             end=_request_stop,
@@ -121,7 +121,7 @@ class SyncStrategy(ReplicaStrategy):
         if self._member is not None and (
             lease := self._member.begin(self._run.step, self._describe, ends=self._end_requested)
         ):
-            self._run.data.deal(*lease)
+            self._run.data.shard_batches(*lease)
 
     def before_forward(self) -> None:
         """Refuse to train alone on what the groups were to train together."""
@@ -160,7 +160,7 @@ class SyncStrategy(ReplicaStrategy):
 
     def finish(self) -> None:
         """Wait briefly for lost groups, so that they get the final state."""
-        if self._member is not None and (self._run.finished or self._run.data.dealt):
+        if self._member is not None and (self._run.finished or self._run.data.sharded_over_groups):
             self._member.finish(self._run.step, self._describe)
 
     def close(self) -> None:

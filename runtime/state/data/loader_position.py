@@ -83,7 +83,7 @@ class LoaderPosition(DataPosition):
 
         # Whether the epoch may be sharded over replica groups, and in which steps this group draws
         # if the groups don't all draw in every step.
-        self._may_deal = True
+        self._may_shard = True
         self._turns: Turns | None = None
 
     def _new_resharder(self, workers: Sequence[Workers]) -> LoaderResharder:
@@ -271,11 +271,13 @@ class LoaderPosition(DataPosition):
         loader = self.loader
         sampler = self._sampler
         resharder = self.resharder
-        is_dealt_out = resharder.seat is not None
+        has_shard = resharder.seat is not None
         sampler.seed = self._group_seed()
         sampler.drawn_order = None
-        if self._seed_given or self._old_epoch or is_dealt_out:
-            self._generators.seed_epoch(self.seed if self.dealt else sampler.seed, self.epoch)
+        if self._seed_given or self._old_epoch or has_shard:
+            self._generators.seed_epoch(
+                self.seed if self.sharded_over_groups else sampler.seed, self.epoch
+            )
             self._parts.find_generators()
             # The order has to be taken from the new generators, unless a saved one continues.
             if not self.index or (saved and "dealt" not in saved):
@@ -299,11 +301,11 @@ class LoaderPosition(DataPosition):
                     source = partial(wrap_around, whole_epoch, skip, self._parts, self.epoch)
                 recorded = RecordedIterator(source, self._parts, ahead=prefetched, cheap=math.inf)
                 return self._replay(recorded, saved)
-            if self.index or is_dealt_out:
+            if self.index or has_shard:
                 return sampler.remaining(stretch, self.index)
             return sampler.whole_epoch()
 
-        if not self.index and not is_dealt_out:
+        if not self.index and not has_shard:
             return self._iterate(entries)
         replayed_entries = entries()
         # The loader draws its workers' seed, which must not disturb the replayed generators.
@@ -372,7 +374,7 @@ class LoaderPosition(DataPosition):
         """
         self._replica_group = group
         # A DistributedSampler for more ranks than the group has shards over the groups itself.
-        self._may_deal = shard and self.resharder.group_shards <= self._world_size
+        self._may_shard = shard and self.resharder.group_shards <= self._world_size
 
     def _group_seed(self) -> int:
         """Returns the data's seed for this replica group: ``self.seed`` mixed with its number.
@@ -394,22 +396,22 @@ class LoaderPosition(DataPosition):
         return self.resharder.group_shard
 
     @property
-    def dealt(self) -> bool:
+    def sharded_over_groups(self) -> bool:
         """Whether epochs may be sharded over the replica groups.
 
         It is False if the sampler's order is not known, if :meth:`join_group` got ``shard=False``,
         or if the script's sampler already shards over the groups.
         """
-        return self._sampler.seat is not None and self._may_deal
+        return self._sampler.seat is not None and self._may_shard
 
-    def terms(self) -> dict[str, int]:
+    def matching_settings(self) -> dict[str, int]:
         """Returns the settings that must match in all replica groups to shard an epoch over them.
 
         These are the batch size, the dataset's length and a shuffling DistributedSampler's seed,
         each keyed by a description for the user.  The result is {} if epochs are not sharded over
         the groups.
         """
-        if not self.dealt:
+        if not self.sharded_over_groups:
             return {}
         samples = len(self.loader.dataset)  # type: ignore[arg-type]
         batch_size = self.resharder.fresh(self.epoch).batch
@@ -419,22 +421,22 @@ class LoaderPosition(DataPosition):
             terms["the seed of the DistributedSampler"] = getattr(innermost, "seed", 0)
         return terms
 
-    def deal(self, groups: int, group: int, quota: int) -> None:
+    def shard_batches(self, groups: int, group: int, quota: int) -> None:
         """Shards the rest of the epoch over ``groups`` replica groups; this one is ``group``.
 
         The batches are handed out ``quota`` at a time, counted over all groups.  For example, with
         2 groups and a ``quota`` of 6, each group draws 3 of every 6 batches.  It does nothing if
-        epochs can't be sharded over the groups (:attr:`dealt`).
+        epochs can't be sharded over the groups (:attr:`sharded_over_groups`).
         """
         shards = self.resharder.group_shards
         self._reseat((groups * shards, group * shards + self.resharder.group_shard, quota * shards))
 
-    def deal_samples(self, batches: Sequence[int], group: int) -> None:
+    def shard_samples(self, batches: Sequence[int], group: int) -> None:
         """Shards the rest of the epoch over replica groups whose batch sizes may differ.
 
         ``batches[i]`` is the number of samples that group ``i`` takes in one draw, and ``group`` is
         this group's index.  It does nothing if epochs can't be sharded over the groups
-        (:attr:`dealt`).
+        (:attr:`sharded_over_groups`).
         """
         first_sample = sum(batches[:group]) + self.resharder.group_shard * self._sampler.batch_size
         self._reseat((sum(batches), first_sample, sum(batches)), by_sample=True)
@@ -450,21 +452,21 @@ class LoaderPosition(DataPosition):
         It does nothing if ``seat`` is unchanged, if the groups draw by turns, or if the epoch can't
         be sharded over them.
         """
-        if seat == self.resharder.seat or self._turns or not self.dealt:
+        if seat == self.resharder.seat or self._turns or not self.sharded_over_groups:
             return
         if self._old_epoch and self._old_epoch.uses_own_state:
             return
         self.resharder.reseat(seat, self.epoch, self.index, by_sample=by_sample)
         self._iterator = None
 
-    def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
+    def shard_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
         """Makes this replica group draw by turns from now on, so that groups can sit out steps.
 
         ``upcoming()`` yields the current turn, and then the expected ones for prefetching.  Call
-        :meth:`deal_samples` first.  It does nothing if turns are already in use, or if epochs can't
-        be sharded over the groups (:attr:`dealt`).
+        :meth:`shard_samples` first.  It does nothing if turns are already in use, or if epochs can't
+        be sharded over the groups (:attr:`sharded_over_groups`).
         """
-        if self.dealt and self._turns is None:
+        if self.sharded_over_groups and self._turns is None:
             size = self._sampler.batch_size
             self._turns = Turns(upcoming, self.shard * size, size, self._sampler.drops_last)
             self._iterator = None
@@ -476,7 +478,7 @@ class LoaderPosition(DataPosition):
         ago (0 is the newest).  Returns False if they can't be requeued, as when the epoch is not
         sharded over the groups.
         """
-        if not self.dealt or (self._old_epoch and self._old_epoch.uses_own_state):
+        if not self.sharded_over_groups or (self._old_epoch and self._old_epoch.uses_own_state):
             return False
         requeued = self.resharder.give_back(drawn, self.index)
         if requeued:
@@ -499,15 +501,15 @@ class LoaderPosition(DataPosition):
         Replica groups that pass the same ``seed`` then agree on the order of the samples.  It has
         no effect if the sampler does not shuffle, or if epochs can't be sharded over the groups.
         """
-        self.resharder.order_seed = seed if self.dealt else None
+        self.resharder.order_seed = seed if self.sharded_over_groups else None
 
-    def order_terms(self) -> dict[str, object]:
+    def order_settings(self) -> dict[str, object]:
         """Returns the settings that all replica groups must share to use one order of samples.
 
         These are the number of samples, ``shuffle`` and ``drop_last``, each keyed by a description
         for the user.  The result is {} if epochs are not sharded over the groups.
         """
-        order = self._sampler.fresh().order if self.dealt else None
+        order = self._sampler.fresh().order if self.sharded_over_groups else None
         if order is None:
             return {}
         return {

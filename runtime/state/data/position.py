@@ -840,7 +840,7 @@ class DataPosition:
 
         It is True if each epoch is divided among the groups, or if the data is None or a ``range``.
         """
-        return self.dealt or self.data is None or type(self.data) is range
+        return self.sharded_over_groups or self.data is None or type(self.data) is range
 
     def keeps_own(self, part: object) -> bool:
         """Returns whether a replica group keeps its own ``part`` when it copies another's state.
@@ -848,7 +848,7 @@ class DataPosition:
         It is True if ``part`` is a loader, sampler or dataset of the data, and each group reads its
         own data.  If the groups divide each epoch among themselves, it is always False.
         """
-        return not self.dealt and self.is_part(part)
+        return not self.sharded_over_groups and self.is_part(part)
 
     def load_from_peer(self, state: dict[str, Any]) -> None:
         """Goes to the epoch and index in ``state``, the saved position of another replica group.
@@ -857,7 +857,7 @@ class DataPosition:
         - Otherwise this group keeps its own seed, generators and loader state, and skips to that
           index in its own data.  Rank 0 warns if both groups' generators have the same seeds.
         """
-        if self.dealt or self.data is None:
+        if self.sharded_over_groups or self.data is None:
             self.load(state)
             return
         if self._parts.generators() and state.get("seeding") == self._seeding and not self._rank:
@@ -880,11 +880,11 @@ class DataPosition:
     # ---- replica groups that share one epoch.  Only a LoaderPosition can shard its data over them.
 
     @property
-    def dealt(self) -> bool:
+    def sharded_over_groups(self) -> bool:
         """Whether each epoch's samples are divided among the replica groups.  Here it is False."""
         return False
 
-    def terms(self) -> dict[str, int]:
+    def matching_settings(self) -> dict[str, int]:
         """Returns {}, because this class can't divide an epoch among replica groups.
 
         ``LoaderPosition`` returns the settings that all groups must share for that, such as the
@@ -892,7 +892,7 @@ class DataPosition:
         """
         return {}
 
-    def deal(self, groups: int, group: int, quota: int) -> None:
+    def shard_batches(self, groups: int, group: int, quota: int) -> None:
         """Does nothing: with this class, each replica group keeps reading its own data.
 
         ``LoaderPosition`` divides the rest of the epoch among ``groups`` replica groups, of which
@@ -900,7 +900,7 @@ class DataPosition:
         ``quota`` of 6, each group draws 3 of every 6.
         """
 
-    def deal_samples(self, batches: Sequence[int], group: int) -> None:
+    def shard_samples(self, batches: Sequence[int], group: int) -> None:
         """Does nothing: with this class, each replica group keeps reading its own data.
 
         ``LoaderPosition`` divides the rest of the epoch among groups whose batch sizes may differ.
@@ -908,12 +908,12 @@ class DataPosition:
         this group's number.
         """
 
-    def deal_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
+    def shard_turns(self, upcoming: Callable[[], Iterator[Turn]]) -> None:
         """Does nothing: with this class, each replica group keeps reading its own data.
 
         ``LoaderPosition`` divides the epoch among groups that don't all draw in every step.
         ``upcoming()`` yields one ``Turn`` for this draw and for each expected later one, which says
-        what samples this group gets, if any.  The caller must call :meth:`deal_samples` first.
+        what samples this group gets, if any.  The caller must call :meth:`shard_samples` first.
         """
 
     def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
@@ -938,7 +938,7 @@ class DataPosition:
         all replica groups have the same order.
         """
 
-    def order_terms(self) -> dict[str, object]:
+    def order_settings(self) -> dict[str, object]:
         """Returns {}, because this class can't give all replica groups the same sample order.
 
         ``LoaderPosition`` returns the settings that all groups must share for that, such as the

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from ftrain.comms.errors import PeerLostError
 from ftrain.runtime.extensions.replicas.buckets import Bucket, make_buckets
 from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
-from ftrain.runtime.extensions.replicas.place import terms_of
+from ftrain.runtime.extensions.replicas.place import matching_settings_of
 from ftrain.runtime.state.data.loader_position import LoaderPosition
 from ftrain.runtime.step.batch import Batch
 
@@ -96,7 +96,7 @@ class Groups:
         epoch = -1
         for group, position in self.positions.items():  # who has come since draws in vain
             place = before.index(group) if group in before else 0
-            position.deal(len(before), place, len(before))
+            position.shard_batches(len(before), place, len(before))
             drawn[group] = position.next()[0].tolist()
             epoch = position.epoch
         for group in lost:
@@ -158,10 +158,10 @@ def test_two_groups_draw_apart_and_in_the_same_order_as_one() -> None:
 def test_many_optimizers_are_told_in_few_words() -> None:
     tensors = parameters(*[1] * 200)
     optimizers = {str(n): torch.optim.AdamW([one]) for n, one in enumerate(tensors)}
-    terms = dict(terms_of(Batch(), optimizers, tensors, {}))
+    terms = dict(matching_settings_of(Batch(), optimizers, tensors, {}))
     assert terms["the optimizer"] == "200 AdamW"
 
 
 def test_groups_that_would_deal_out_another_epoch_are_found() -> None:
-    found = Groups(shuffle=True, drop_last=False).position().terms()
+    found = Groups(shuffle=True, drop_last=False).position().matching_settings()
     assert found == {"the batch size": BATCH, "the number of samples": SAMPLES}

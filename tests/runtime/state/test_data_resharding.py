@@ -487,7 +487,7 @@ def test_data_with_its_own_state_is_given_it_and_it_is_said_whose_it_is() -> Non
     assert Ranks([Keeper(), Keeper(), Keeper()], after.state()).step() == [3, 3, 3]
 
 
-def test_where_nothing_is_dealt_out_nothing_changes() -> None:
+def test_where_nothing_has_shard_nothing_changes() -> None:
     """No data, and samplers by which each rank reads all of it."""
 
     def subset() -> DataLoader[Any]:

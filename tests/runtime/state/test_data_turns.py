@@ -31,8 +31,8 @@ class Fleet:
         if state is not None:
             position.load(decode_tree(encode_tree(state)))
         position.share_order(3)
-        position.deal_samples(BATCHES, group)
-        position.deal_turns(lambda: self.turns(group))
+        position.shard_samples(BATCHES, group)
+        position.shard_turns(lambda: self.turns(group))
         return position
 
     def batches(self, step):

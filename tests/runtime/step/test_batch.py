@@ -77,7 +77,7 @@ class Fleet:
         for group, position in self.positions.items():
             place = places.get(group)
             plan = self.batch.round(done, len(before), place)
-            position.deal(len(before), place or 0, self.batch.accumulate - done)
+            position.shard_batches(len(before), place or 0, self.batch.accumulate - done)
             drawn = [position.next()[0].tolist() for _ in range(plan.passes)]
             if group not in lost:
                 weight += plan.weight

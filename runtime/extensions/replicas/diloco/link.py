@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.messages import MatchingSettings
 from ftrain.comms.fleet.ring.rendezvous import RingSettings
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.configs.schema import DilocoConfig
@@ -58,7 +58,7 @@ class DilocoLink:
     def __init__(
         self,
         place: FleetPlace,
-        terms: Terms,
+        terms: MatchingSettings,
         config: DilocoConfig,
         outer: OuterState,
         own: Trainer,

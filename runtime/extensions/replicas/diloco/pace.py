@@ -82,7 +82,7 @@ class OwnPace:
         """The roster's groups train from now on."""
         self._roster, self._place = progress.roster, place
         self._schedulers.calls = progress.scheduler_calls
-        self._run.data.deal_turns(self._turns)
+        self._run.data.shard_turns(self._turns)
 
     def plan_update(self, must_hurry: Callable[[], bool]) -> None:
         """Between updates: decide whether this group trains the next one."""

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import FleetLeftError, PeerLostError, RunEndedError, SessionError
-from ftrain.comms.fleet.protocol.messages import Terms
+from ftrain.comms.fleet.protocol.messages import MatchingSettings
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.extensions.replicas.adoption import GroupHistory
@@ -46,7 +46,7 @@ from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
 from ftrain.runtime.extensions.replicas.diloco.round_log import RoundLog
 from ftrain.runtime.extensions.replicas.leader import Leader
 from ftrain.runtime.extensions.replicas.member import parameters_of
-from ftrain.runtime.extensions.replicas.place import terms_of
+from ftrain.runtime.extensions.replicas.place import matching_settings_of
 from ftrain.runtime.extensions.replicas.reduced import groups_of
 from ftrain.runtime.state.optimizers.optimizer_state import kept_by
 from ftrain.runtime.state.tensors.sharding import key_of, reshard
@@ -183,7 +183,7 @@ class DilocoStrategy(ReplicaStrategy):
             place = replace(place, ranks=1, store="", size_setting=setting)
         return DilocoLink(
             place,
-            self._terms(),
+            self._matching_settings(),
             config,
             self._outer,
             own,
@@ -218,20 +218,20 @@ class DilocoStrategy(ReplicaStrategy):
             if progress.applied:
                 self._outer.keep_preview(progress.pending.fragment)
 
-    def _terms(self) -> Terms:
+    def _matching_settings(self) -> MatchingSettings:
         run, config, optimizers = self._run, self._config, self._run.training.optimizers
         settings = {key: value for key, value in asdict(config).items() if key not in _PER_GROUP}
         terms = {
             "replicas": "diloco",
             **{f"diloco.{key}": value for key, value in settings.items()},
-            **self._run_terms,
+            **self._run_settings,
             "the model (a hash of parameter names, shapes and dtypes)": run.training.topology(),
             "the sharding": self._sharding,
-            **(run.data.order_terms() if config.mixed else run.data.terms()),
+            **(run.data.order_settings() if config.mixed else run.data.matching_settings()),
         }
         terms.pop("the batch size", None)
         trained = [p for p in parameters_of(optimizers) if id(p) in self._trained]
-        return terms_of(self._context.batch, optimizers, trained, terms)
+        return matching_settings_of(self._context.batch, optimizers, trained, terms)
 
     def _enter(self) -> None:
         run, decide, mixed = self._run, self._leader.decide, self._config.mixed
@@ -465,7 +465,7 @@ class DilocoStrategy(ReplicaStrategy):
 
     def _shard_data(self) -> None:
         roster, place = self._progress.roster, self.groups.index(self._place.group)
-        self._run.data.deal_samples([trainer.batch for trainer in roster], place)
+        self._run.data.shard_samples([trainer.batch for trainer in roster], place)
         if self._pace is not None:
             self._pace.follow(self._progress, place)
 
@@ -543,7 +543,7 @@ def _check_session(context: StrategyContext, place: FleetPlace) -> None:
             "the ranks of a DiLoCo group need a process group: call init_process_group() before "
             "creating the Session"
         )
-    if context.run.total_steps is None and not context.run.data.dealt:
+    if context.run.total_steps is None and not context.run.data.sharded_over_groups:
         raise SessionError(
             "DiLoCo's groups must end at the same step, and ftrain does not shard this data over "
             "them: pass Session(total_steps=...)"
