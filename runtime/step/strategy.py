@@ -111,8 +111,8 @@ class ReplicaStrategy:
 
     def _load_end(self, saved: Mapping[str, Any]) -> None:
         """Restore an early end, unless the run's limits have changed since."""
-        terms, ended = saved.get("end", ("", False))
-        if terms == str(self._run_settings):
+        settings, ended = saved.get("end", ("", False))
+        if settings == str(self._run_settings):
             self._end_requested = True
             if ended:
                 self._end_here()

@@ -4,8 +4,8 @@ To *draw* is to take the next batch.  A resume replays only the loader's sampler
 sample is loaded.
 
 The sampler's order is *known* if ftrain can compute it, as for torch's sequential and distributed
-samplers, and its random sampler without replacement.  An epoch in a known order can be *dealt*:
-sharded over the replica groups, so that each group gets different samples.  If the groups don't all
+samplers, and its random sampler without replacement.  An epoch in a known order can be sharded
+over the replica groups, so that each group gets different samples.  If the groups don't all
 train in every step, a *turn* says which samples a group gets in one draw, if any.
 """
 
@@ -415,11 +415,11 @@ class LoaderPosition(DataPosition):
             return {}
         samples = len(self.loader.dataset)  # type: ignore[arg-type]
         batch_size = self.resharder.fresh(self.epoch).batch
-        terms = {"the batch size": batch_size, "the number of samples": samples}
+        settings = {"the batch size": batch_size, "the number of samples": samples}
         innermost = self._sampler.chain[-1]
         if getattr(innermost, "shuffle", False):
-            terms["the seed of the DistributedSampler"] = getattr(innermost, "seed", 0)
-        return terms
+            settings["the seed of the DistributedSampler"] = getattr(innermost, "seed", 0)
+        return settings
 
     def shard_batches(self, groups: int, group: int, quota: int) -> None:
         """Shards the rest of the epoch over ``groups`` replica groups; this one is ``group``.
@@ -463,8 +463,8 @@ class LoaderPosition(DataPosition):
         """Makes this replica group draw by turns from now on, so that groups can sit out steps.
 
         ``upcoming()`` yields the current turn, and then the expected ones for prefetching.  Call
-        :meth:`shard_samples` first.  It does nothing if turns are already in use, or if epochs can't
-        be sharded over the groups (:attr:`sharded_over_groups`).
+        :meth:`shard_samples` first.  It does nothing if turns are already in use, or if epochs
+        can't be sharded over the groups (:attr:`sharded_over_groups`).
         """
         if self.sharded_over_groups and self._turns is None:
             size = self._sampler.batch_size
