@@ -6,7 +6,7 @@ Signs of life:
 
 - ``heartbeat.py``: the thread that shows that the rank is alive, and where its script is.
 - ``main_thread.py``: samples the main thread in every phase, for ``recovery/idleness.py``.
-- ``frames.py``: reads the Python stack of another running thread.
+- ``frames.py``: reads the Python stack of another running thread, and tells what it waits for.
 - ``unlisted_thread.py``: the kind of thread that these run in, which the script can't join.
 - ``allow_idle.py``: lets a script declare a wait that would otherwise count as a hang.
 

@@ -1,4 +1,4 @@
-"""Reads the Python stack of another thread that keeps running."""
+"""Reads the Python stack of another running thread, and tells what that thread waits for."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import TypeVar
+
+from ftrain.comms.protocol.phases import Where
+from ftrain.runtime.state.loading.barrier import RestoreBarrier
+
+FRAMES_MAX = 60  # a sample looks at this many of the innermost frames
+_RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
+# The files of ftrain's wrappers around torch's waits, whose frames hide no wait.
+wrapper_files: set[str] = set()
 
 _T = TypeVar("_T")
 _reading = threading.Lock()  # one reader must not enable the collector under another
@@ -30,6 +38,39 @@ def read_stack(thread: int, read: Callable[[FrameType | None], _T]) -> _T:
             return read(sys._current_frames().get(thread))
         finally:
             _resume_collector()
+
+
+def place_of(frame: FrameType | None) -> Where:
+    """Tell from a thread's innermost ``frame`` whether it may be waiting for other ranks.
+
+    The search goes outwards through torch's frames.  Any other code counts as the script's, also
+    if torch has called it, as it does a hook inside the backward pass.
+    """
+    is_innermost = True
+    for _ in range(FRAMES_MAX):
+        if frame is None:
+            break
+        path = frame.f_code.co_filename
+        function = frame.f_code.co_name
+        frame = frame.f_back
+        if path in wrapper_files:
+            continue
+        if path == _RESTORE_BARRIER:
+            return Where.COLLECTIVE
+        # DCP's own code writes files.  Its collectives have frames further in.
+        if "/torch/" not in path or "/torch/distributed/checkpoint/" in path:
+            break
+        if function == "_engine_run_backward":
+            return Where.BACKWARD
+        if "/torch/distributed/pipelining/" in path:
+            return Where.PIPELINE
+        if "/torch/distributed/" in path:
+            return Where.COLLECTIVE
+        # DDP calls its reducer's collectives directly.  With a frame further in, it runs the model.
+        if is_innermost and path.endswith("/torch/nn/parallel/distributed.py"):
+            return Where.COLLECTIVE
+        is_innermost = False
+    return Where.USER
 
 
 def _resume_collector() -> None:

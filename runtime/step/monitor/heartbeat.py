@@ -8,23 +8,20 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.monitoring.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
+from ftrain.comms.monitoring.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.runtime.base.patching.catalog import COLLECTIVE_COUNT
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.process_group import current_group
-from ftrain.runtime.step.monitor.frames import read_stack
+from ftrain.runtime.step.monitor.frames import place_of, read_stack
 from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 
 _BEAT_S = 0.05
 _SAMPLE_AFTER_NS = 500_000_000  # a step younger than this is nobody's concern
-_FRAMES_MAX = 60
-_TORCH = "/torch/"  # in the path of every module of torch
 _transfers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # by process group
 
 
@@ -55,21 +52,6 @@ if dist.is_available():  # at import, because a script may send before it create
     for _name in ("send", "recv", "recv_anysource", "_end_coalescing"):
         if hasattr(dist.ProcessGroup, _name):
             Patches(COLLECTIVE_COUNT).wrap(dist.ProcessGroup, _name, _counted)
-
-
-def place_of(frame: FrameType | None) -> Where:
-    """Where a thread stands, by its Python frames (innermost first)."""
-    for _ in range(_FRAMES_MAX):
-        if frame is None or _TORCH not in frame.f_code.co_filename:
-            break  # user code, also when torch called it (a hook inside backward)
-        if frame.f_code.co_name == "_engine_run_backward":
-            return Where.BACKWARD
-        if "torch/distributed/pipelining/" in frame.f_code.co_filename:
-            return Where.PIPELINE
-        if "torch/distributed/" in frame.f_code.co_filename:
-            return Where.COLLECTIVE
-        frame = frame.f_back
-    return Where.USER
 
 
 def telemetry_page(environment: RankEnvironment, total_steps: float) -> TelemetryPage:

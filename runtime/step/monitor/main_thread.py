@@ -15,17 +15,10 @@ from ftrain.comms.protocol.phases import Where
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import guarded
-from ftrain.runtime.state.loading.barrier import RestoreBarrier
-from ftrain.runtime.step.monitor.frames import read_stack
+from ftrain.runtime.step.monitor.frames import FRAMES_MAX, place_of, read_stack
+from ftrain.runtime.step.monitor.frames import wrapper_files as wrapper_files
 from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
-
-_FRAMES_MAX = 60
-_COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
-_WRITES_FILES = "/torch/distributed/checkpoint/"
-_RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
-# The files of ftrain's wrappers around torch's waits, whose frames hide no wait.
-wrapper_files: set[str] = set()
 
 
 @guarded(DIAGNOSIS)
@@ -54,21 +47,13 @@ def _run(page: TelemetryPage, thread: int, interval_s: float) -> None:
 
 
 def locate(frame: FrameType | None) -> tuple[Where, int]:
-    """What the stack that ends in ``frame`` may be waiting for, and a hash of the stack."""
+    """What the stack that ends in ``frame`` may be waiting for, and a hash of the stack.
+
+    A wait in a pipeline schedule counts as one in a collective.
+    """
+    where = place_of(frame)
     stack: list[tuple[str, str, int]] = []
-    while frame is not None and len(stack) < _FRAMES_MAX:
+    while frame is not None and len(stack) < FRAMES_MAX:
         stack.append((frame.f_code.co_filename, frame.f_code.co_name, frame.f_lasti))
         frame = frame.f_back
-    digest = hash(tuple(stack))
-    for path, function, _ in stack:
-        if path in wrapper_files:
-            continue
-        if path == _RESTORE_BARRIER:
-            return Where.COLLECTIVE, digest
-        if "/torch/" not in path or _WRITES_FILES in path:
-            break
-        if function == "_engine_run_backward":
-            return Where.BACKWARD, digest
-        if any(part in path for part in _COMMUNICATES):
-            return Where.COLLECTIVE, digest
-    return Where.USER, digest
+    return Where.COLLECTIVE if where is Where.PIPELINE else where, hash(tuple(stack))
