@@ -65,6 +65,10 @@ class EngineState(TrainingState):
     """Adds each engine's optimizer partitions, scheduler, counters and loss scale.
 
     An optimizer may be DeepSpeed's wrapper or the one that it wraps.
+
+    Release 0.1.0 saved an engine as a plain model, together with its inner optimizer.  The tensors
+    of such a run have other names and owners, so it keeps that layout to its end: its restore sets
+    this object up again without engines, and it then acts as a plain ``TrainingState``.
     """
 
     finds_stages_by_names = False
@@ -80,6 +84,7 @@ class EngineState(TrainingState):
         override_hyperparameters: bool = False,
     ) -> None:
         self._given = dict(optimizers), dict(objects)
+        self._has_released_layout = False
         self._engines = [engine for model in models.values() for engine in engines_in(model)]
         for engine in self._engines:
             require_supported(engine, world_size)
@@ -124,6 +129,8 @@ class EngineState(TrainingState):
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
         """See :meth:`TrainingState.small`."""
+        if self._has_released_layout:
+            return super().small(layout)
         self._warn_of_open_accumulation()
         small = super().small(layout)
         small["groups"] |= groups_of(self._inner())
@@ -153,10 +160,11 @@ class EngineState(TrainingState):
         return found
 
     def _shape(self, parameter: torch.Tensor) -> tuple[int, ...]:
-        return full_shape(parameter)
+        return super()._shape(parameter) if self._has_released_layout else full_shape(parameter)
 
     def _local(self, parameter: torch.Tensor) -> torch.Tensor:
-        if (shard := getattr(parameter, "ds_tensor", None)) is None:
+        shard = getattr(parameter, "ds_tensor", None)
+        if shard is None or self._has_released_layout:
             return super()._local(parameter)
         local: torch.Tensor = shard.detach()[: shard_of(parameter).count]
         return local
@@ -165,6 +173,8 @@ class EngineState(TrainingState):
         return super()._trained().union(*(one.trained() for one in self._partitioned.values()))
 
     def _watched(self) -> Sequence[torch.Tensor]:
+        if self._has_released_layout:
+            return super()._watched()
         # ZeRO-3 replaces a parameter's memory in every forward pass, and keeps that of its shard.
         stored = [getattr(parameter, "ds_tensor", parameter) for parameter in self._parameters]
         return stored + [flat for one in self._partitioned.values() for flat in one.flat_tensors()]
@@ -185,9 +195,11 @@ class EngineState(TrainingState):
     def load_small(self, small: Mapping[str, Any], *, from_peer: bool = False) -> None:
         """See :meth:`TrainingState.load_small`."""
         saved = small.get("deepspeed")
-        if saved is None and all(map(_is_torch_optimizer, self._given[0].values())):
+        is_released = saved is None and all(map(_is_torch_optimizer, self._given[0].values()))
+        if is_released and not self._has_released_layout:
             self._use_released_layout()
-            TrainingState.load_small(self, small, from_peer=from_peer)
+        if self._has_released_layout:
+            super().load_small(small, from_peer=from_peer)
             return
         skeletons = decode_tree(saved["layout"]) if saved else {}
         if skeletons.keys() != self._partitioned.keys():
@@ -204,18 +216,20 @@ class EngineState(TrainingState):
         self._load_progress(small)
 
     def _use_released_layout(self) -> None:
-        """Become the plain state as which release 0.1.0 saved an engine and its inner optimizer.
-
-        Its tensors have other names and owners, so the run keeps that layout to its end.
-        """
+        """Forget the engines, and save the script's own optimizers and objects from now on."""
         warnings.warn(
             "this run was saved without DeepSpeed's counters and loss scale, and continues "
             "without them: engine.global_steps starts at 0 again. A new run saves them",
             stacklevel=1,
         )
         arguments = self.models, *self._given, self.rank, self.world_size
-        self.__class__ = TrainingState  # type: ignore[assignment]
-        TrainingState.__init__(self, *arguments, override_hyperparameters=self.overrides)
+        self._has_released_layout = True
+        self.finds_stages_by_names = True
+        self._engines = []
+        self._stepping = {}
+        self._partitioned = {}
+        self._step_hooks = []
+        super().__init__(*arguments, override_hyperparameters=self.overrides)
         self.adopted_topology = self.topology()
 
     def reload_small(
