@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 import ftrain.runtime.extensions.standard  # noqa: F401
+from ftrain._compat import moved_names
 from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
@@ -785,11 +786,6 @@ def script_ended(error: SystemExit | None) -> None:
         session._lifecycle.leave()
 
 
-def was_created() -> bool:
-    """Whether this process has created a Session."""
-    return _current is not None
-
-
 def forget_session() -> None:
     """Forget all Sessions, because the script is about to run again in this process."""
     global _current, _session
@@ -815,3 +811,6 @@ def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
 
 before_rerun.append(forget_session)
 mark_loaded()
+
+
+__getattr__ = moved_names(__name__)

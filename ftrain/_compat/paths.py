@@ -116,6 +116,7 @@ PREFIXES = {
     for (old, new), names in _NEW_PARENTS.items()
     for name in names.split()
 } | {
+    "checkpoint.capture.spot_checks": "_compat.spot_checks",
     "comms.collectives": "comms.fleet.ring",
     "comms.fleet.whereabouts": "comms.fleet.leader_file",
     "comms.membership": "recovery.protocol.membership",
@@ -135,6 +136,7 @@ PREFIXES = {
     "runtime.extensions.checks.restart.positions": "runtime.script.positions",
     "runtime.features": "runtime.base.patching",
     "runtime.integrations.notices": "runtime.base.notices",
+    "runtime.integrations.unsaved": "_compat.unsaved_attributes",
     "runtime.interop.description": "runtime.state.description",
     "runtime.monitor.loss_watch": "runtime.state.loss_watch",
     "runtime.monitor.step_trace": "runtime.extensions.checks.step_trace",
@@ -167,7 +169,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.pinned": ("checkpoint.device",),
     "checkpoint.remote.filesystems": ("_compat.arrow_s3",),
     "checkpoint.remote.trouble": ("checkpoint.remote.trouble", "_compat.arrow_s3"),
-    "checkpoint.spot_checks": ("checkpoint.capture.spot_checks",),
+    "checkpoint.spot_checks": ("_compat.spot_checks",),
     "comms.collectives.meeting": ("comms.fleet.ring.rendezvous",),
     "comms.fleet.absence": ("comms.fleet.link",),
     "comms.fleet.backups": ("comms.fleet.operations",),
@@ -250,7 +252,12 @@ MOVED: dict[str, tuple[str, ...]] = {
     "recovery.strikes": ("recovery.injection.actions",),
     "recovery.victims": ("recovery.injection.targets",),
     "runtime.alone": ("runtime.step.backends.standalone", "runtime.step.backends.rank_file"),
-    "runtime.base.failures": ("runtime.script.frames", "runtime.script.loop"),
+    "runtime.base.collective_kernels": ("_compat.rank_functions",),
+    "runtime.base.failures": (
+        "runtime.script.frames",
+        "runtime.script.loop",
+        "_compat.rank_functions",
+    ),
     "runtime.base.framework_packages": (),  # it had no class or function
     "runtime.boundary": ("runtime.state.run_state",),
     "runtime.data_parts": ("runtime.state.data.parts",),
@@ -283,6 +290,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.script.flow.program": ("runtime.script.syntax", "runtime.script.guesses"),
     "runtime.script.imports": ("_compat.scanning",),
     "runtime.script.objects": ("runtime.script.modules",),
+    "runtime.session": ("_compat.rank_functions",),
     "runtime.state": ("runtime.state.training_state",),
     "runtime.state.data": (
         "runtime.state.data.position",
@@ -297,6 +305,7 @@ MOVED: dict[str, tuple[str, ...]] = {
         "runtime.state.data.opening",
         "runtime.state.training_state",
     ),
+    "runtime.state.models.description": ("_compat.rank_functions",),
     "runtime.state.schedules": ("runtime.state.schedules.curves",),
     "runtime.state.summaries": (
         "runtime.script.objects",

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftrain.runtime.base.patching.patches import Patches
+from ftrain._compat import moved_names
 
 KEY = "BackendSelect"  # below autograd and tensor subclasses, and active in inference mode too
 
@@ -155,15 +155,6 @@ def library(namespace: str, undo: ExitStack, kind: str = "IMPL") -> Any:
     return made
 
 
-def wrap_method(
-    owner: Any, name: str, wrapper: Callable[..., Callable[..., Any]], undo: ExitStack
-) -> None:
-    """Patch a method until ``undo``.  For outside callers: ftrain uses :class:`Patches`."""
-    undo.enter_context(Patches()).replace(
-        owner, name, never_compiled(wrapper(getattr(owner, name)))
-    )
-
-
 def work_of(result: Any) -> Any:
     """An operator's Work; None after a synchronous call that ran in the current stream."""
     boxed = result[-1] if isinstance(result, tuple) else result
@@ -185,3 +176,6 @@ def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     skip = frames._FrameAction.SKIP
     frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
     return function
+
+
+__getattr__ = moved_names(__name__)

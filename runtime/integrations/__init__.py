@@ -29,7 +29,6 @@ Shared by the trainers:
 - ``exits.py``: recognizes a hook that ends the program with ``sys.exit(0)``.
 - ``accumulation.py``: sets up a trainer for a constant global batch at any number of ranks.
 - ``groups.py``: gives a trainer in a fleet epochs of a fixed length, and the Session's batches.
-- ``unsaved.py``: a released class that remains only for the programs that import it.
 
 Single trainers:
 

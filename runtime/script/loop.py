@@ -209,15 +209,6 @@ def how_left(head: Place | None) -> tuple[Reason, Place | None]:
     return Reason.EXIT if is_exiting(frame) else Reason.EXCEPTION, place
 
 
-def left_by_break() -> bool:
-    """Whether the script has left its loop by ``break`` or ``return``.
-
-    Call this from the generator that the loop iterates, while that is being closed.
-    """
-    frame = loop_frame()
-    return frame is not None and bytecode.is_dropping_iterator(frame)
-
-
 def is_exiting(frame: FrameType) -> bool:
     """Whether the frame is running ``sys.exit``, ``exit``, ``quit`` or ``raise SystemExit``.
 

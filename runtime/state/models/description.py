@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from ftrain._compat import moved_names
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.optimizers.overrides import tensors_of
 from ftrain.runtime.state.tensors.fsdp1 import is_flattened
@@ -42,11 +43,6 @@ def describe(model: torch.nn.Module, *, pretrained: bool) -> dict[str, Any]:
         whole, further = model.whole_model(), model.description()
     files = _pretrained(whole) if pretrained else {}
     return {"tied": tied, "shapes": shapes, "pretrained": files, **further}
-
-
-def state_dict_name(name: str) -> str:
-    """A name without wrappers; :func:`plain_name` under a released name."""
-    return plain_name(name)
 
 
 def _pretrained(model: torch.nn.Module) -> dict[str, Any]:
@@ -144,3 +140,6 @@ def _was_resized(base: Any) -> bool:
     except OSError:
         return False
     return bool(getattr(original, "vocab_size", 0) != getattr(base.config, "vocab_size", 0))
+
+
+__getattr__ = moved_names(__name__)

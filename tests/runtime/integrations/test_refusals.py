@@ -13,8 +13,8 @@ from locations import ROOT
 from packaging.requirements import Requirement
 
 import ftrain
+from ftrain._compat.unsaved_attributes import UnsavedAttributes
 from ftrain.runtime.base.patching.catalog import missing
-from ftrain.runtime.integrations.unsaved import UnsavedAttributes
 from ftrain.runtime.integrations.versions import require_version, requirement
 
 SCRIPT = """

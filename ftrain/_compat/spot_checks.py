@@ -1,7 +1,6 @@
 """Compares a stretch of live memory with a snapshot, another one at each call.
 
-Release 0.1.0 offered these classes, so they stay.  Capture itself uses checksums.py, which covers
-every byte.
+Capture uses checkpoint/capture/checksums.py instead, which covers every byte.
 """
 
 from __future__ import annotations

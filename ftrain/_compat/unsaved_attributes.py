@@ -1,4 +1,4 @@
-"""A released class, for programs that import it.  ftrain uses extensions/checks/unsaved/."""
+"""A simple check for unsaved attributes.  ftrain uses runtime/extensions/checks/unsaved/."""
 
 from __future__ import annotations
 
