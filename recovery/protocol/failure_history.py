@@ -137,6 +137,13 @@ class FailureHistory:
             max(MTBF_S_MIN, min(node_s, self._recent_s(self.node_losses, nodes))),
         )
 
+    def observed_mtbf_s(self, nodes: int) -> float:
+        """The long-run average for a job of ``nodes``, from this run's failures alone.
+
+        Advice on a setting uses this, because the limits in :meth:`mtbf` soon fade.
+        """
+        return self._average_s(self.failures, nodes, published_s=0.0)
+
     def _average_s(self, failures: Failures, nodes: int, published_s: float) -> float:
         trained_s = self.trained_node_s / nodes
         observed_s = trained_s / max(1, failures.count + 1)

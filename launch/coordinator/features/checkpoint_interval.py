@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
-from typing import Any, Self
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, replace
+from typing import Self
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.interval import Interval, Reason, best_interval_s, follows_writes, lost_share
-from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
@@ -18,13 +18,13 @@ from ftrain.launch.common.run_files.events import (
     IntervalEvent,
     WrittenData,
     WrittenEvent,
-    parse_event,
 )
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
-from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
+from ftrain.launch.reporting.summary import LaunchSummary
 
-# Fewer incidents say little about how often things break.
-_INCIDENTS_MIN = 3
+# Fewer failures say little about how often things break.
+FAILURES_MIN = 3
 # Failures that call for a shorter interval need a fix, not more checkpoints.
 _SECONDS_MIN = 1.0
 # Advice is given only if the present interval loses this much more than the best one.
@@ -113,8 +113,14 @@ class JobInterval(JobFeature):
         # The advice does not know that the machines may vanish.
         if self._job.spec.config.spot.preemptible or math.isfinite(self.upload_every_s):
             return
-        history = History.of(self._job.log.run_summary)
-        if advice := advise(self._config, history, self.every_s):
+        written = self._job.log.run_summary.written
+        cost_s = written.data.cost_s if written else 0.0
+        history = self._job.features[JobFailureRate].history
+        failures = history.failures.count
+        nodes = max(1, len(self._job.machine.members))
+        observed_s = history.observed_mtbf_s(nodes) if failures >= FAILURES_MIN else 0.0
+        evidence = f"{failures} failures"
+        if advice := interval_advice(self._config, self.every_s, cost_s, observed_s, evidence):
             self._announce(Notice("info", advice, {}))
 
     def hear(self, written: WrittenData) -> None:
@@ -161,57 +167,35 @@ class JobInterval(JobFeature):
             self._job.log.write(IntervalEvent(text=text, data=now))
 
 
-@dataclass(frozen=True, slots=True)
-class History:
-    """The figures of a run that the recommendation is based on."""
+def interval_advice(
+    config: CheckpointConfig, every_s: float, cost_s: float, observed_mtbf_s: float, evidence: str
+) -> str:
+    """A message that recommends another interval; "" if too little is known or to be gained.
 
-    # The training time that the newest checkpoint cost; 0 if none was written.
-    cost_s: float = 0.0
-    incidents: int = 0
-    # The time of all launches together.
-    elapsed_s: float = 0.0
-    # The last checkpoint, which no sweep removes.
-    published: VersionKey | None = None
-
-    @classmethod
-    def read(cls, events: Iterable[Mapping[str, Any]]) -> History:
-        """Compute the figures from the JSON objects of an event log."""
-        return cls.of(RunSummary.of(map(parse_event, events)))
-
-    @classmethod
-    def of(cls, summary: RunSummary) -> History:
-        """Compute the figures from the summary of a run."""
-        launches = summary.launches.values()
-        return cls(
-            cost_s=summary.written.data.cost_s if summary.written else 0.0,
-            incidents=sum(len(launch.incidents) for launch in launches),
-            elapsed_s=sum(launch.elapsed_s for launch in launches),
-            published=summary.published_key,
-        )
-
-
-def advise(config: CheckpointConfig, history: History, every_s: float = 0.0) -> str:
-    """A message for the user; "" when nothing is known, or there is nothing to gain.
-
-    ``every_s``: the interval that applies, if not the configured one.
+    Args:
+        every_s: the interval that applies.
+        cost_s: the training time that the newest checkpoint cost; 0 if none was written.
+        observed_mtbf_s: the run's time between failures; 0 if unknown.  ``checkpoint.mtbf_s``
+            replaces it.
+        evidence: what that time was estimated from, for the message.
     """
-    mtbf_s = config.mtbf_s
-    source = "checkpoint.mtbf_s"
-    if not mtbf_s and history.incidents >= _INCIDENTS_MIN:
-        mtbf_s = history.elapsed_s / history.incidents
-        source = f"{history.incidents} incidents"
-    if not (mtbf_s and history.cost_s and config.enabled) or config.durable_every_steps:
+    mtbf_s = config.mtbf_s or observed_mtbf_s
+    if not (mtbf_s and cost_s and config.enabled) or config.durable_every_steps:
         return ""
-    best_s = best_interval_s(history.cost_s, mtbf_s)
-    now_s = every_s or config.every_s
-    best, now = (lost_share(s, history.cost_s, mtbf_s) for s in (best_s, now_s))
-    if now < best * _GAIN_MIN or best_s < _SECONDS_MIN:
+    best_s = best_interval_s(cost_s, mtbf_s)
+    best_loss = lost_share(best_s, cost_s, mtbf_s)
+    loss = lost_share(every_s, cost_s, mtbf_s)
+    if loss < best_loss * _GAIN_MIN or best_s < _SECONDS_MIN:
         return ""
     # The default interval grows by itself as far as that is safe.
-    if follows_writes(config) and (best_s > now_s or now < _LOSS_MIN):
+    if follows_writes(config) and (best_s > every_s or loss < _LOSS_MIN):
         return ""
+    source = "checkpoint.mtbf_s" if config.mtbf_s else evidence
     return (
-        f"a checkpoint costs {history.cost_s:.2g} s and something breaks every {mtbf_s:.0f} s "
-        f"({source}): checkpoint.every_s={best_s:.0f} would lose {best:.1%} of the time if "
-        f"memory did not survive, {now_s:g} loses {min(now, 1.0):.1%} (Young and Daly)"
+        f"a checkpoint costs {cost_s:.2g} s and something breaks every {mtbf_s:.0f} s "
+        f"({source}): checkpoint.every_s={best_s:.0f} would lose {best_loss:.1%} of the time if "
+        f"memory did not survive, {every_s:g} loses {min(loss, 1.0):.1%} (Young and Daly)"
     )
+
+
+__getattr__ = moved_names(__name__)

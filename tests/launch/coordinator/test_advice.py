@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from ftrain._compat.interval_advice import History, advise
 from ftrain.comms.protocol.messages import NodeReport, NodeState, ProtectionCost, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.run_files.events import WrittenData, parse_event
-from ftrain.launch.coordinator.features.checkpoint_interval import History, JobInterval, advise
+from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
 from ftrain.launch.exporter.collector import _protection_samples
 from ftrain.launch.reporting.status import protection_status
 from ftrain.launch.reporting.summary import RunSummary

@@ -25,7 +25,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.common.object_store import remote_copies
 from ftrain.launch.common.run_files.events import WrittenData, WrittenEvent, parse_event
-from ftrain.launch.coordinator.features.checkpoint_interval import History, JobInterval, advise
+from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval, interval_advice
 from ftrain.launch.coordinator.features.checkpoint_rate import CheckpointRate
 from ftrain.launch.coordinator.features.checkpoint_timer import CheckpointTimer
 from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
@@ -33,6 +33,7 @@ from ftrain.launch.coordinator.features.upload_risk import UploadRisk
 from ftrain.launch.coordinator.observations import Observations
 from ftrain.launch.reporting.status import protection_status
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.failure_history import FailureHistory
 from ftrain.runtime.step.budget.pacer import Pacer
 from ftrain.snapshot.protocol.schedule import Schedule, ScheduleStatus
 
@@ -204,10 +205,31 @@ def test_a_new_coordinator_continues_the_interval_and_can_shorten_it(tmp_path):
 
 
 def test_no_interval_is_recommended_that_is_longer_than_the_default_or_gains_nothing():
-    history = History(cost_s=5.0)
-    assert advise(CheckpointConfig(mtbf_s=RARE), history) == ""
-    assert advise(CheckpointConfig(mtbf_s=7 * 24 * HOUR), History(cost_s=0.016)) == ""
-    assert "would lose" in advise(CheckpointConfig(mtbf_s=RARE, durable_every_s=300.0), history)
+    def advice(cost_s, **settings):
+        return interval_advice(CheckpointConfig(**settings), 300.0, cost_s, 0.0, "")
+
+    assert advice(5.0, mtbf_s=RARE) == ""
+    assert advice(0.016, mtbf_s=7 * 24 * HOUR) == ""
+    assert "would lose" in advice(5.0, mtbf_s=RARE, durable_every_s=300.0)
+
+
+def test_the_advice_takes_the_failure_rate_from_the_failure_history(tmp_path):
+    """The log's incidents include drains and resizes, which are no failures."""
+    run = Run(tmp_path, write_s=0)
+    run.job.log.run_summary = run.summary
+    run.job.machine.members = (0, 1)
+    run.log(WrittenEvent(text="", data=WrittenData(0.5)))
+    for _ in range(5):
+        run.log(parse_event({"kind": "incident", "wall_s": 100.0}))
+    run.rate.history = FailureHistory()
+    for _ in range(3):
+        run.interval.give_advice()
+        run.job.log.announce.assert_not_called()
+        trained = run.rate.history.after_training(4800.0, nodes=2)
+        run.rate.history = trained.after_failure(node_lost=False)
+    run.interval.give_advice()
+    (notice,) = run.job.log.announce.call_args.args
+    assert "every 3600 s (3 failures): checkpoint.every_s=60 would lose 1.7%" in notice.text
 
 
 @pytest.mark.parametrize("every_s", [300, 400, 700, 1000, 1700, 1800])
