@@ -1,7 +1,11 @@
-"""The ring algorithm and its frames, without I/O. ``comms/fleet/ring/`` moves the bytes.
+"""The ring algorithm and the format of its frames, without I/O.
 
-- ``ring.py``: which chunk goes where in each collective.
-- ``ring_barrier.py``: a barrier among a ring's ranks.
-- ``chunk_frames.py``: the frames between neighbours.
-- ``piece_frames.py``: the frames of a link that has several connections.
+These modules say what a rank sends to its right neighbour, and what it does with the frames from
+its left one. ``comms/fleet/ring/`` executes that over sockets and shared memory, and its docstring
+follows one chunk through both folders.
+
+- ``ring.py``: each rank's plan for a collective: which chunks it sends, adds to, keeps or forwards.
+- ``ring_barrier.py``: the barrier with which a collective begins and ends.
+- ``chunk_frames.py``: the frames that a rank sends to its right neighbour.
+- ``piece_frames.py``: the pieces into which a link with several connections cuts those frames.
 """
