@@ -1,9 +1,20 @@
-"""A lane of several TCP connections, maybe by several ways, for which it stands in as one.
+"""The transport of a ring's link over several TCP connections and perhaps several network paths.
 
-Chunks are cut into pieces, and each connection carries as many as it can
-(:mod:`..protocol.traffic.striping`).  What comes is put together in memory of the lane,
-so a ring sees whole frames in the order in which they were sent.  A connection that ends or stands
-still takes nothing along while there is another.
+The two ends implement the interfaces of :mod:`.lanes`, so the ring sees one link with whole frames
+in order. Each end has a thread of its own.
+
+1. The ring's thread queues a frame in :class:`StripedOut`.
+2. The sender thread cuts it into *pieces* (``comms/fleet/protocol/ring/piece_frames.py``), and
+   writes each to whichever connection can take more. ``comms/fleet/protocol/traffic/striping.py``
+   makes these decisions, and has late pieces sent again on another connection.
+3. The receiver thread of :class:`StripedIn` reads each piece to its place in a circular buffer,
+   the *window*, and discards duplicates. It verifies each complete frame's checksum, and hands the
+   frames to the ring's thread in the order of their numbers.
+4. The receiver sends nothing back. The sender counts a piece as delivered once TCP has had it
+   acknowledged, and frees a frame's buffer when all of its pieces are delivered.
+
+A connection that stalls or breaks loses no data while another one works. The link fails when the
+last connection has ended, as all of them do when the neighbour dies.
 """
 
 from __future__ import annotations
@@ -39,488 +50,611 @@ from ftrain.comms.fleet.ring.lanes import BorrowedIn, lost, not_in_children, shu
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.transport.tls import is_buffered
 
+# The order in which queued frames are sent. Control frames overtake chunks, except for LEAVE, which
+# must be the last frame.
 _CONTROL_FIRST, _CHUNK, _CONTROL_LAST = range(3)
-_LEAVE_S = 1.0
-_UNSENT_BYTES = 64 * 1024  # in a connection's buffer: what is there can't go another way
-_TCP_NOTSENT_LOWAT = 25  # of Linux; the module socket names it from Python 3.12 on
-_LOOK_S_MIN, _LOOK_S_MAX = 0.001, 0.01  # between looks at what has arrived
-_WAKE_BYTES_MAX = 64 * 1024
-_FRAMES_MAX = 8192  # that a neighbour may be ahead
-_PIECES_MAX = 1024  # of a frame
+
+_CLOSE_TIMEOUT_S = 1.0  # for delivering the last frames when the lane is closed in order
+# A connection is writable only while the kernel has less unsent data than this. The limit is small,
+# because data in one connection's buffer can't be moved to a faster one.
+_UNSENT_BYTES = 64 * 1024
+_TCP_NOTSENT_LOWAT = 25  # Linux's option for that limit, which `socket` names from Python 3.12 on
+# The bounds of the interval at which the sender checks what its connections have delivered.
+_CHECK_S_MIN = 0.001
+_CHECK_S_MAX = 0.01
+_LOW_WATER_BYTES_MAX = 64 * 1024  # the receiver wakes at the latest when this much has arrived
+
+# These bound the bookkeeping that a faulty sender can cause in the receiver.
+_FRAMES_MAX = 8192  # how far a piece's frame may be ahead of the next one to be handed over
+_PIECES_MAX = 1024  # the pieces of one frame
 
 Connection = tuple[socket.socket, bytes]
-"""A socket, and the key of the direction in which it is used."""
+"""A socket, and the key that authenticates the pieces on it."""
 
 
 def window_bytes(rooms: int, nbytes: int) -> int:
-    """Room for what is under way, equal at both ends: ``rooms`` chunks, two at least."""
+    """Return the size of a window for ``rooms`` chunks of ``nbytes``, and for at least two.
+
+    Both ends of a link must compute the same size.
+    """
     return max(2, rooms) * nbytes
 
 
 @dataclass(slots=True, eq=False)
-class _Way:
-    """A connection to the right neighbour."""
+class _OutConnection:
+    """One connection to the right neighbour, and the piece that is being written to it."""
 
-    number: int
+    number: int  # its index as a path of `Striping`
     sock: socket.socket
     sender: PieceSender
-    rest: list[memoryview] = field(default_factory=list)  # of a piece that is sent in part
-    frame: int = -1  # the frame of that piece
-    wants: bool = True  # another piece, if there is one
+    unsent: list[memoryview] = field(default_factory=list)  # the rest of the current piece
+    frame: int = -1  # the number of that piece's frame; -1 before the first piece
+    # Whether to poll for writability between pieces. This is off after `Striping` had nothing for
+    # the connection, or else the thread would spin.
+    wants_piece: bool = True
 
     def write(self) -> None:
         """Write as much of the current piece as the kernel takes."""
         with suppress(BlockingIOError):
-            sent = self.sock.sendmsg(self.rest)
-            while self.rest and sent >= self.rest[0].nbytes:
-                sent -= self.rest.pop(0).nbytes
+            sent = self.sock.sendmsg(self.unsent)
+            while self.unsent and sent >= self.unsent[0].nbytes:
+                sent -= self.unsent.pop(0).nbytes
             if sent:
-                self.rest[0] = self.rest[0][sent:]
+                self.unsent[0] = self.unsent[0][sent:]
 
     def waiting_bytes(self) -> int:
-        """Bytes that the neighbour's kernel has not taken yet."""
+        """Return the bytes that are unwritten, or that the neighbour has not acknowledged."""
         queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))
-        return sum(part.nbytes for part in self.rest) + int(struct.unpack("=i", queued)[0])
+        return sum(view.nbytes for view in self.unsent) + int(struct.unpack("=i", queued)[0])
 
 
 class StripedOut:
-    """An :class:`OutLane` with a sender thread and ``2 * rooms`` chunk buffers of ``nbytes``.
+    """The sending end: an :class:`~ftrain.comms.fleet.ring.lanes.OutLane` with a sender thread.
 
-    Control frames go first.
+    ``RingRendezvous`` makes it, and the ring's thread queues frames in it.
+
+    Args:
+        connections: the authenticated connections to the right neighbour.
+        peer: the right neighbour.
+        rooms: the number of send buffers that a lane of one connection would have. This lane has
+            twice as many, because it keeps each until its chunk is delivered and not just sent.
+        nbytes: the size of a send buffer.
     """
 
-    behind = False
+    behind = False  # the sender thread takes care of any backlog
 
     def __init__(
         self, connections: Sequence[Connection], peer: Identity, rooms: int, nbytes: int
     ) -> None:
         self.peer = peer
-        self._ways = [
-            _Way(number, sock, PieceSender(key)) for number, (sock, key) in enumerate(connections)
+
+        # Only the sender thread changes these.
+        self._live = [
+            _OutConnection(number, sock, PieceSender(key))
+            for number, (sock, key) in enumerate(connections)
         ]
-        self._all = tuple(self._ways)
+        self._connections = tuple(self._live)  # including those that have broken
         self._striping = Striping(
             len(connections), window_bytes(2 * rooms, nbytes), PIECE_HEADER_BYTES
         )
+        # The frames in flight, by number, as (header, stream offset, payload, room). A control
+        # frame has no payload, and a chunk in the caller's memory has no room.
         self._frames: dict[int, tuple[Head, int, memoryview | None, memoryview | None]] = {}
-        # A room is free again when its chunk has arrived, not when it was sent: so there are twice
-        # as many.
-        self._rooms = [memoryview(bytearray(nbytes)) for _ in range(2 * rooms)]
+        self._checked_s = 0.0  # when the deliveries were last checked
+
+        # The ring's thread and the sender thread share these, under the condition's lock.
         self._changed = threading.Condition()
-        self._order = count()
+        self._free_rooms = [memoryview(bytearray(nbytes)) for _ in range(2 * rooms)]
+        # A heap of (urgency, sequence number, header, payload, room).
         self._queue: list[tuple[int, int, Head, memoryview | None, memoryview | None]] = []
-        self._why: str | None = None
-        self._leaving = False
-        self._looked_s = 0.0
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._sign, self._end = socket.socketpair()  # hung up when the last connection is
-        for sock in (self._sign, self._end, *(way.sock for way in self._ways)):
+        self._sequence = count()
+        self._failure: str | None = None  # why the link has ended, if it has
+        self._closing = False
+
+        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)  # ends the thread's poll
+        # The ring polls one descriptor for a hang-up, but the link outlives any one connection. So
+        # the ring polls one end of this pair, and the other end is shut when the link fails.
+        self._polled_end, self._hangup_end = socket.socketpair()
+        sockets = (connection.sock for connection in self._live)
+        for sock in (self._polled_end, self._hangup_end, *sockets):
             not_in_children(sock)
-        for way in self._ways:
-            way.sock.setblocking(False)
-            way.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        for connection in self._live:
+            connection.sock.setblocking(False)
+            connection.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         self._thread = threading.Thread(target=self._run, name="ftrain-ring-out", daemon=True)
         self._thread.start()
 
     def fileno(self) -> int:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
-        return self._sign.fileno()
+        """Return a descriptor that reports a hang-up once the whole link has failed."""
+        return self._polled_end.fileno()
 
     def traffic(self) -> int:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
-        return sum(tcp_bytes(way.sock, received=False) for way in self._all)
+        """Return the bytes that the neighbour has acknowledged on all connections."""
+        return sum(tcp_bytes(connection.sock, received=False) for connection in self._connections)
 
     def sockets(self) -> Sequence[socket.socket]:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
-        return [way.sock for way in self._all]
+        """Return the sockets of all connections, including broken ones."""
+        return [connection.sock for connection in self._connections]
 
     def catch_up(self) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
+        """Do nothing, because the sender thread sends the backlog."""
 
     def say(self, head: Head) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
+        """Queue a frame without payload: ahead of the waiting chunks, unless it is LEAVE."""
         urgency = _CONTROL_LAST if head.word is FrameKind.LEAVE else _CONTROL_FIRST
-        self._put(urgency, head, None, None)
+        self._enqueue(urgency, head, None, None)
 
     def room(self) -> memoryview:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
+        """Return a send buffer, blocking until one is free or the link has failed."""
         with self._changed:
-            while not self._rooms and self._why is None:
+            while not self._free_rooms and self._failure is None:
                 self._changed.wait()
-            self._raise_if_lost()
-            return self._rooms.pop()
+            self._raise_if_failed()
+            return self._free_rooms.pop()
 
     def send_room(self, head: Head, room: memoryview) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
-        self._put(_CHUNK, head, room[: head.nbytes], room)
+        """Queue a chunk in ``room``, which is free again once the chunk has been delivered."""
+        self._enqueue(_CHUNK, head, room[: head.nbytes], room)
 
     def send(self, head: Head, chunk: memoryview) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
-        self._put(_CHUNK, head, chunk, None)
+        """Queue a chunk that is sent straight from the caller's memory."""
+        self._enqueue(_CHUNK, head, chunk, None)
 
     def shut(self) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
-        self._lose("it was closed here")
+        """Fail the link, so that a thread blocked in :meth:`room` raises."""
+        self._fail("it was closed here")
 
     def close(self, in_order: bool) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.OutLane`."""
+        """Stop the thread and close all sockets. ``in_order`` gives it a second to finish."""
         with self._changed:
-            self._leaving = True
-        os.eventfd_write(self._wake, 1)
+            self._closing = True
+        os.eventfd_write(self._wake_fd, 1)
         if in_order:
-            self._thread.join(_LEAVE_S)
+            self._thread.join(_CLOSE_TIMEOUT_S)
         self.shut()
         self._thread.join()
-        for sock in (self._sign, self._end, *(way.sock for way in self._all)):
-            sock.close()
-        os.close(self._wake)
 
-    def _put(
+        sockets = (connection.sock for connection in self._connections)
+        for sock in (self._polled_end, self._hangup_end, *sockets):
+            sock.close()
+        os.close(self._wake_fd)
+
+    def _enqueue(
         self, urgency: int, head: Head, chunk: memoryview | None, room: memoryview | None
     ) -> None:
+        """Hand a frame to the sender thread. Raises PeerLostError if the link has failed."""
         with self._changed:
-            self._raise_if_lost()
-            heapq.heappush(self._queue, (urgency, next(self._order), head, chunk, room))
-        os.eventfd_write(self._wake, 1)
+            self._raise_if_failed()
+            heapq.heappush(self._queue, (urgency, next(self._sequence), head, chunk, room))
+        os.eventfd_write(self._wake_fd, 1)
 
-    # ------------------------------------------------------------ the thread
+    def _fail(self, why: str) -> None:
+        """End the link from any thread. The ring sees a hang-up on :meth:`fileno`."""
+        with self._changed:
+            self._failure = self._failure or why
+            self._queue.clear()
+            self._changed.notify_all()
+        for sock in (self._hangup_end, *(connection.sock for connection in self._connections)):
+            shut(sock)
+
+    def _raise_if_failed(self) -> None:
+        if self._failure is not None:
+            raise lost(self.peer, self._failure)
+
+    # ------------------------------------------------------------ the sender thread
 
     def _run(self) -> None:
+        """Write pieces until the lane is closed or no connection is left."""
         try:
-            while self._ways and not self._over():
-                for way in self._wait():
-                    self._write(way)
-            self._lose("it closed the connection")
-        except BaseException as error:  # whatever it is, the ring must hear of it
-            self._lose(repr(error))
+            while self._live and not self._should_stop():
+                for connection in self._wait_for_writable():
+                    self._write(connection)
+            self._fail("it closed the connection")
+        except BaseException as error:  # even after a bug, the ring must not be left waiting
+            self._fail(repr(error))
 
-    def _over(self) -> bool:
+    def _should_stop(self) -> bool:
+        """Return whether the link has failed, or is closing and has delivered everything."""
         with self._changed:
-            busy = self._queue or self._striping.busy
-            return self._why is not None or (self._leaving and not busy)
+            has_frames = self._queue or self._striping.busy
+            return self._failure is not None or (self._closing and not has_frames)
 
-    def _wait(self) -> list[_Way]:
-        """Connections that can take something, if there is something for them."""
+    def _wait_for_writable(self) -> list[_OutConnection]:
+        """Wait for an event, and return the connections that can take data, which may be none.
+
+        This also records deliveries, and drops the connections that have ended.
+        """
         poll = select.poll()
-        poll.register(self._wake, select.POLLIN)
-        ways = {way.sock.fileno(): way for way in self._ways}
-        for fd, way in ways.items():
-            poll.register(fd, select.POLLRDHUP | (select.POLLOUT if way.rest or way.wants else 0))
-        timeout_ms = None
-        if any(self._striping.carries(way.number) for way in self._ways):
-            look_s = min(max(self._striping.late_s / 16, _LOOK_S_MIN), _LOOK_S_MAX)
-            timeout_ms = look_s * 1e3
-        ready = dict(poll.poll(timeout_ms))
-        if ready.pop(self._wake, None):
-            with suppress(BlockingIOError):
-                os.eventfd_read(self._wake)
-            for way in self._ways:
-                way.wants = True
-        now_s = time.monotonic()
-        if not ready or now_s >= self._looked_s + _LOOK_S_MIN:
-            self._looked_s = now_s
-            for way in list(self._ways):
-                self._look(way, now_s)
-        for fd, event in ready.items():
-            if event & ~select.POLLOUT:
-                self._drop(ways[fd])
-        return [ways[fd] for fd in ready if ways[fd] in self._ways]
+        poll.register(self._wake_fd, select.POLLIN)
+        by_fd = {connection.sock.fileno(): connection for connection in self._live}
+        for fd, connection in by_fd.items():
+            may_write = connection.unsent or connection.wants_piece
+            poll.register(fd, select.POLLRDHUP | (select.POLLOUT if may_write else 0))
 
-    def _write(self, way: _Way) -> None:
-        """Go on with a piece, or begin the next one."""
-        if not way.rest:
+        # No event signals an acknowledgement. So while pieces are in flight, wake up many times
+        # within the time after which they would be late.
+        timeout_ms = None
+        if any(self._striping.carries(connection.number) for connection in self._live):
+            interval_s = min(max(self._striping.late_s / 16, _CHECK_S_MIN), _CHECK_S_MAX)
+            timeout_ms = interval_s * 1e3
+        ready = dict(poll.poll(timeout_ms))
+
+        if ready.pop(self._wake_fd, None):
+            with suppress(BlockingIOError):
+                os.eventfd_read(self._wake_fd)
+            for connection in self._live:
+                connection.wants_piece = True
+
+        now_s = time.monotonic()
+        if not ready or now_s >= self._checked_s + _CHECK_S_MIN:
+            self._checked_s = now_s
+            for connection in list(self._live):
+                self._check_deliveries(connection, now_s)
+
+        for fd, event in ready.items():
+            if event & ~select.POLLOUT:  # a hang-up or an error
+                self._drop(by_fd[fd])
+        return [by_fd[fd] for fd in ready if by_fd[fd] in self._live]
+
+    def _write(self, connection: _OutConnection) -> None:
+        """Write more of a connection's current piece, or else begin its next one."""
+        if not connection.unsent:
             if self._striping.hungry:
-                self._take_frame()
-            piece = self._striping.give(way.number, time.monotonic())
+                self._schedule_next_frame()
+            piece = self._striping.give(connection.number, time.monotonic())
             if piece is None:
-                way.wants = False
+                connection.wants_piece = False
                 return
             head, start, chunk, _ = self._frames[piece.frame]
-            about = PieceHead(head, piece.frame, start, piece.offset, piece.size)
-            way.rest, way.frame = [memoryview(way.sender.seal(about))], piece.frame
+            piece_head = PieceHead(head, piece.frame, start, piece.offset, piece.size)
+            connection.unsent = [memoryview(connection.sender.seal(piece_head))]
+            connection.frame = piece.frame
             if chunk is not None and piece.size:
-                way.rest.append(chunk[piece.offset : piece.offset + piece.size])
-        try:
-            way.write()
-        except OSError:
-            self._drop(way)
+                connection.unsent.append(chunk[piece.offset : piece.offset + piece.size])
 
-    def _take_frame(self) -> None:
-        """Schedule the next frame, if there is room for it."""
+        try:
+            connection.write()
+        except OSError:
+            self._drop(connection)
+
+    def _schedule_next_frame(self) -> None:
+        """Move the most urgent queued frame to ``Striping``, if the window has room for it."""
         with self._changed:
             if not self._queue:
                 return
             _, _, head, chunk, room = self._queue[0]
-            placed = self._striping.put(head.nbytes)
-            if placed is None:
+            placement = self._striping.put(head.nbytes)
+            if placement is None:
                 return
             heapq.heappop(self._queue)
+
         if chunk is not None and chunk.nbytes and not head.value:
             head = head._replace(value=xxhash.xxh3_64_intdigest(chunk))
-        self._frames[placed[0]] = head, placed[1], chunk, room
+        frame, start = placement
+        self._frames[frame] = head, start, chunk, room
 
-    def _look(self, way: _Way, now_s: float) -> None:
-        """Record what a connection has delivered, and let it take another piece."""
-        way.wants = True
-        if not self._striping.carries(way.number):
+    def _check_deliveries(self, connection: _OutConnection, now_s: float) -> None:
+        """Record what a connection has delivered, and free the frames that this completes."""
+        connection.wants_piece = True  # a piece may have become late, or the window has moved
+        if not self._striping.carries(connection.number):
             return
         try:
-            whole = self._striping.arrived(way.number, way.waiting_bytes(), now_s)
+            completed = self._striping.arrived(connection.number, connection.waiting_bytes(), now_s)
         except OSError:
-            self._drop(way)
+            self._drop(connection)
             return
-        for number in whole:
-            for other in self._ways:  # a copy is under way, whose bytes may be changed from now on
-                if other.rest and other.frame == number:
-                    other.rest = [memoryview(bytes(part)) for part in other.rest]
-            _, _, _, room = self._frames.pop(number)
+
+        for frame in completed:
+            # Another connection may be in the middle of a duplicate piece of this frame. The
+            # frame's memory can be overwritten from here on, so that connection needs a copy.
+            for other in self._live:
+                if other.unsent and other.frame == frame:
+                    other.unsent = [memoryview(bytes(view)) for view in other.unsent]
+            _, _, _, room = self._frames.pop(frame)
             if room is not None:
                 with self._changed:
-                    self._rooms.append(room)
+                    self._free_rooms.append(room)
                     self._changed.notify_all()
 
-    def _drop(self, way: _Way) -> None:
-        if way in self._ways:
-            self._ways.remove(way)
-            self._striping.gone(way.number)
-            for other in self._ways:  # to take over what it carried
-                other.wants = True
-
-    def _lose(self, why: str) -> None:
-        """Fail the link, which the ring sees as a hang-up of the socket."""
-        with self._changed:
-            self._why = self._why or why
-            self._queue.clear()
-            self._changed.notify_all()
-        for sock in (self._end, *(way.sock for way in self._all)):
-            shut(sock)
-
-    def _raise_if_lost(self) -> None:
-        if self._why is not None:
-            raise lost(self.peer, self._why)
+    def _drop(self, connection: _OutConnection) -> None:
+        """Stop using a broken connection, and let the others resend its undelivered pieces."""
+        if connection in self._live:
+            self._live.remove(connection)
+            self._striping.gone(connection.number)
+            for other in self._live:
+                other.wants_piece = True
 
 
 @dataclass(slots=True, eq=False)
-class _Source:
-    """A connection from the left neighbour."""
+class _InConnection:
+    """One connection from the left neighbour, and the piece that is being read from it."""
 
     sock: socket.socket
     receiver: PieceReceiver
     header: memoryview = field(default_factory=lambda: memoryview(bytearray(PIECE_HEADER_BYTES)))
-    got: int = 0  # bytes of the header
-    piece: PieceHead | None = None
-    target: memoryview | None = None  # where the rest of the piece goes; None: it is not wanted
-    left: int = 0  # bytes of the piece that have yet to come
-    waits: bool = False  # for room
+    header_bytes_read: int = 0
+    piece: PieceHead | None = None  # None until its header is complete
+    target: memoryview | None = None  # where the rest of the piece goes; None to discard it
+    remaining_bytes: int = 0  # how much of the piece's payload has not been read
+    waits_for_room: bool = False  # the piece's place in the window is still in use
 
-    def wait_for(self, nbytes: int) -> None:
-        """Wake up only once ``nbytes`` have arrived, not for every packet."""
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(nbytes, _WAKE_BYTES_MAX))
+    def set_low_water(self, nbytes: int) -> None:
+        """Make ``poll`` wait until ``nbytes`` have arrived, instead of waking for every packet."""
+        low_water_bytes = min(nbytes, _LOW_WATER_BYTES_MAX)
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, low_water_bytes)
 
 
 @dataclass(slots=True)
-class _Arriving:
-    """A partly received frame."""
+class _ArrivingFrame:
+    """A frame that is being assembled, or is complete and waits for an earlier one."""
 
     head: Head
-    start: int
-    missing: int
-    offsets: set[int] = field(default_factory=set)  # of whole pieces
+    start: int  # its stream offset; modulo the window's size, its place in the window
+    missing_bytes: int
+    offsets: set[int] = field(default_factory=set)  # identify the pieces that were read in full
 
 
 class StripedIn(BorrowedIn):
-    """An :class:`InLane` with a receiver thread and room for ``2 * rooms`` chunks."""
+    """The receiving end: an :class:`~ftrain.comms.fleet.ring.lanes.InLane` with a receiver thread.
+
+    ``RingRendezvous`` makes it, and the ring's thread takes complete frames from it. The two
+    threads use no lock: they share a deque, and fields that only one of them writes.
+
+    Args:
+        connections: the authenticated connections from the left neighbour.
+        peer: the left neighbour.
+        rooms: as for the neighbour's :class:`StripedOut`. The window holds twice as many chunks.
+        nbytes: the size limit of a chunk.
+    """
 
     def __init__(
         self, connections: Sequence[Connection], peer: Identity, rooms: int, nbytes: int
     ) -> None:
         self.peer = peer
-        self._sources = [_Source(sock, PieceReceiver(key)) for sock, key in connections]
-        self._all = tuple(source.sock for source in self._sources)
-        self._chunk_bytes = nbytes
-        self._room = memoryview(bytearray(window_bytes(2 * rooms, nbytes)))
-        self._trash = memoryview(bytearray(64 * 1024))
-        self._arriving: dict[int, _Arriving] = {}
-        self._next = 0  # frame that is handed over next
-        self._full = False  # a connection waits for room
-        self._released = 0  # end of what the ring needs no more
-        self._whole: deque[tuple[Head, int]] = deque()  # in order
-        self._error: FtrainError | None = None
+
+        # The receiver thread writes these.
+        self._live = [_InConnection(sock, PieceReceiver(key)) for sock, key in connections]
+        self._window = memoryview(bytearray(window_bytes(2 * rooms, nbytes)))
+        self._discard_buffer = memoryview(bytearray(64 * 1024))  # receives duplicate pieces
+        self._arriving: dict[int, _ArrivingFrame] = {}  # by frame number
+        self._next_frame = 0  # the number of the next frame to hand over
+        self._window_full = False  # whether a connection waits for room in the window
+        self._error: FtrainError | None = None  # why the thread has stopped
+
+        # The ring's side writes these.
+        self._current = Head(FrameKind.LEAVE), 0  # the frame from `next`, and its stream offset
+        self._released_end = 0  # the stream offset up to which the window may be reused
         self._closed = False
-        self._current = Head(FrameKind.LEAVE), 0
-        self._ready = os.eventfd(0, os.EFD_SEMAPHORE | os.EFD_CLOEXEC)
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        for source in self._sources:
-            not_in_children(source.sock)
-            source.sock.setblocking(False)
+
+        # The frames that are handed over, in order, as (header, stream offset). The semaphore
+        # counts them, and is the descriptor that the ring polls.
+        self._complete_frames: deque[tuple[Head, int]] = deque()
+        self._ready_fd = os.eventfd(0, os.EFD_SEMAPHORE | os.EFD_CLOEXEC)
+        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)  # ends the thread's poll
+
+        self._sockets = tuple(connection.sock for connection in self._live)
+        for connection in self._live:
+            not_in_children(connection.sock)
+            connection.sock.setblocking(False)
         self._thread = threading.Thread(target=self._run, name="ftrain-ring-in", daemon=True)
         self._thread.start()
 
     def fileno(self) -> int:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
-        return self._ready
+        """Return a descriptor that is readable when a frame is complete or the link has failed."""
+        return self._ready_fd
 
     def traffic(self) -> int:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
-        return sum(tcp_bytes(sock, received=True) for sock in self._all)
+        """Return the bytes that the kernel has received on all connections."""
+        return sum(tcp_bytes(sock, received=True) for sock in self._sockets)
 
     def next(self) -> Head:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
-        os.eventfd_read(self._ready)
-        if not self._whole:
+        """Return the next frame's header, blocking until the whole frame has arrived.
+
+        After a failure, the frames that were complete are still returned before the error is
+        raised.
+        """
+        os.eventfd_read(self._ready_fd)
+        if not self._complete_frames:
             assert self._error is not None
             raise self._error
-        self._current = self._whole.popleft()
+        self._current = self._complete_frames.popleft()
         return self._current[0]
 
     def borrow(self) -> memoryview:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
+        """Return the announced chunk, as a view of the window."""
         head, start = self._current
-        start %= self._room.nbytes
-        return self._room[start : start + head.nbytes]
+        start %= self._window.nbytes
+        return self._window[start : start + head.nbytes]
 
     def give_back(self) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
+        """Release the window up to the end of this chunk, and wake the thread if it needs room."""
         head, start = self._current
-        self._released = start + head.nbytes
-        if self._full:
-            os.eventfd_write(self._wake, 1)
+        self._released_end = start + head.nbytes
+        if self._window_full:
+            os.eventfd_write(self._wake_fd, 1)
 
     def shut(self) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
-        for sock in self._all:
+        """Shut all connections down, which ends the receiver thread and makes the lane fail."""
+        for sock in self._sockets:
             shut(sock)
 
     def close(self) -> None:
-        """See :class:`~ftrain.comms.fleet.ring.lanes.InLane`."""
+        """Stop the receiver thread, and close all descriptors. Further calls do nothing."""
         if self._closed:
             return
         self._closed = True
         self.shut()
-        os.eventfd_write(self._wake, 1)
+        os.eventfd_write(self._wake_fd, 1)
         self._thread.join()
-        for sock in self._all:
-            sock.close()
-        os.close(self._ready)
-        os.close(self._wake)
 
-    # ------------------------------------------------------------ the thread
+        for sock in self._sockets:
+            sock.close()
+        os.close(self._ready_fd)
+        os.close(self._wake_fd)
+
+    # ------------------------------------------------------------ the receiver thread
 
     def _run(self) -> None:
+        """Read pieces until the lane is closed or fails, and leave the error for :meth:`next`."""
         error: FtrainError
         try:
-            while self._sources and not self._closed:
-                for source in self._wait():
-                    if not self._read(source):
-                        self._sources.remove(source)
+            while self._live and not self._closed:
+                for connection in self._wait_for_readable():
+                    if not self._read(connection):
+                        self._live.remove(connection)
             error = lost(self.peer, "it closed the connection")
         except (PeerLostError, RemoteProtocolError) as raised:
             error = raised
-        except BaseException as raised:  # whatever it is, the ring must hear of it
+        except BaseException as raised:  # even after a bug, the ring must not be left waiting
             error = StateError(f"a transport thread failed: {raised!r}")
+
         self._error = error
-        os.eventfd_write(self._ready, _FRAMES_MAX)
+        # Raise the semaphore far above the number of frames, so that `next` finds the error.
+        os.eventfd_write(self._ready_fd, _FRAMES_MAX)
 
-    def _wait(self) -> list[_Source]:
-        """Connections from which something can be taken."""
+    def _wait_for_readable(self) -> list[_InConnection]:
+        """Wait for an event, and return the connections to read from, which may be none."""
         poll = select.poll()
-        poll.register(self._wake, select.POLLIN)
-        self._full = any(source.waits for source in self._sources)
-        again = [source for source in self._sources if source.waits and self._aim(source)]
-        if again:
-            return again
-        sources = {source.sock.fileno(): source for source in self._sources if not source.waits}
-        for fd in sources:
-            poll.register(fd, select.POLLIN)
-        found = {fd for fd, source in sources.items() if is_buffered(source.sock)}
-        found.update(fd for fd, _ in poll.poll(0 if found else None))
-        if self._wake in found:
-            found.remove(self._wake)
-            with suppress(BlockingIOError):
-                os.eventfd_read(self._wake)
-        return [sources[fd] for fd in found]
+        poll.register(self._wake_fd, select.POLLIN)
 
-    def _read(self, source: _Source) -> bool:
-        """Take what has come of a piece; False when the connection is over."""
+        # Set the flag before looking for room. `give_back` releases room before it reads the flag,
+        # so either this thread sees the room, or `give_back` sees the flag and wakes it.
+        self._window_full = any(connection.waits_for_room for connection in self._live)
+        unblocked = [
+            connection
+            for connection in self._live
+            if connection.waits_for_room and self._place_piece(connection)
+        ]
+        if unblocked:
+            return unblocked
+
+        by_fd = {
+            connection.sock.fileno(): connection
+            for connection in self._live
+            if not connection.waits_for_room
+        }
+        for fd in by_fd:
+            poll.register(fd, select.POLLIN)
+        # Poll can't see data that TLS has buffered, so don't block if there is any.
+        ready = {fd for fd, connection in by_fd.items() if is_buffered(connection.sock)}
+        ready.update(fd for fd, _ in poll.poll(0 if ready else None))
+        if self._wake_fd in ready:
+            ready.remove(self._wake_fd)
+            with suppress(BlockingIOError):
+                os.eventfd_read(self._wake_fd)
+        return [by_fd[fd] for fd in ready]
+
+    def _read(self, connection: _InConnection) -> bool:
+        """Read what has arrived of one piece, and return False if the connection has ended."""
         try:
-            while source.piece is None:
-                count = source.sock.recv_into(source.header[source.got :])
-                source.got += count
+            # Read the header, and find the piece's place.
+            while connection.piece is None:
+                count = connection.sock.recv_into(connection.header[connection.header_bytes_read :])
+                connection.header_bytes_read += count
                 if not count:
                     return False
-                if source.got == PIECE_HEADER_BYTES:
-                    source.piece, source.got = source.receiver.open(source.header), 0
-                    source.left = source.piece.nbytes
-                    source.wait_for(source.left)
-                    if not self._aim(source):
+                if connection.header_bytes_read == PIECE_HEADER_BYTES:
+                    connection.piece = connection.receiver.open(connection.header)
+                    connection.header_bytes_read = 0
+                    connection.remaining_bytes = connection.piece.nbytes
+                    connection.set_low_water(connection.remaining_bytes)
+                    if not self._place_piece(connection):
                         return True
-            while source.left:
-                into = self._trash if source.target is None else source.target
-                count = source.sock.recv_into(into[: source.left])
+
+            # Read the payload. The low-water mark must never exceed what is still to come.
+            while connection.remaining_bytes:
+                buffer = self._discard_buffer if connection.target is None else connection.target
+                count = connection.sock.recv_into(buffer[: connection.remaining_bytes])
                 if not count:
                     return False
-                source.left -= count
-                if source.target is not None:
-                    source.target = source.target[count:]
-                if 0 < source.left < _WAKE_BYTES_MAX:
-                    source.wait_for(source.left)
-            source.wait_for(PIECE_HEADER_BYTES)
+                connection.remaining_bytes -= count
+                if connection.target is not None:
+                    connection.target = connection.target[count:]
+                if 0 < connection.remaining_bytes < _LOW_WATER_BYTES_MAX:
+                    connection.set_low_water(connection.remaining_bytes)
+            connection.set_low_water(PIECE_HEADER_BYTES)
         except BlockingIOError:
             return True
         except OSError as error:
+            # EBADMSG means that TLS has found altered data. The sender counts what has reached this
+            # kernel as delivered and won't send it again, so the whole link must fail.
             if error.errno == errno.EBADMSG:
-                # The sender counts what has reached the kernel as delivered, and won't repeat it.
                 raise lost(self.peer, error.strerror) from None
             return False
-        self._end_piece(source, source.piece)
+
+        self._finish_piece(connection, connection.piece)
         return True
 
-    def _aim(self, source: _Source) -> bool:
-        """Find where a piece goes; False: there is no room yet."""
-        piece = source.piece
+    def _place_piece(self, connection: _InConnection) -> bool:
+        """Set ``connection.target`` to its piece's place in the window, or to None for a duplicate.
+
+        Returns False if the ring has not released that place yet. The connection is then not read
+        until a later call succeeds.
+        """
+        piece = connection.piece
         assert piece is not None
-        size, start, room = piece.head.nbytes, piece.start, self._room.nbytes
-        source.target, source.waits = None, False
-        if piece.frame < self._next:
+        frame_bytes = piece.head.nbytes
+        start = piece.start
+        window_size = self._window.nbytes
+        connection.target = None
+        connection.waits_for_room = False
+        if piece.frame < self._next_frame:  # its frame has been handed over already
             return True
+
         arriving = self._arriving.get(piece.frame)
         if arriving is None:
-            if piece.frame >= self._next + _FRAMES_MAX or start % room + size > room:
+            is_too_far_ahead = piece.frame >= self._next_frame + _FRAMES_MAX
+            wraps = start % window_size + frame_bytes > window_size
+            if is_too_far_ahead or wraps:
                 raise RemoteProtocolError(
                     f"{self.peer} sends a frame for which no room is agreed on"
                 )
-            if size and start + size > self._released + room:
-                source.waits = True
+            if frame_bytes and start + frame_bytes > self._released_end + window_size:
+                connection.waits_for_room = True
                 return False
-            arriving = self._arriving[piece.frame] = _Arriving(piece.head, start, size)
+            arriving = _ArrivingFrame(piece.head, start, frame_bytes)
+            self._arriving[piece.frame] = arriving
+
         if (arriving.head, arriving.start) != (piece.head, start):
             raise RemoteProtocolError(f"{self.peer} says two things of one frame")
         if piece.offset not in arriving.offsets:
-            place = start % room + piece.offset
-            source.target = self._room[place : place + piece.nbytes]
+            place = start % window_size + piece.offset
+            connection.target = self._window[place : place + piece.nbytes]
         return True
 
-    def _end_piece(self, source: _Source, piece: PieceHead) -> None:
-        wanted, source.piece, source.target = source.target is not None, None, None
+    def _finish_piece(self, connection: _InConnection, piece: PieceHead) -> None:
+        """Count a fully read piece. If that completes its frame, hand the frame over."""
+        was_stored = connection.target is not None
+        connection.piece = None
+        connection.target = None
         arriving = self._arriving.get(piece.frame)
-        if not wanted or arriving is None or piece.offset in arriving.offsets:
-            return
+        if not was_stored or arriving is None or piece.offset in arriving.offsets:
+            return  # a duplicate
+
         arriving.offsets.add(piece.offset)
         if len(arriving.offsets) > _PIECES_MAX:
             raise RemoteProtocolError(f"{self.peer} sends a frame in too many pieces")
-        arriving.missing -= piece.nbytes
-        if arriving.missing:
+        arriving.missing_bytes -= piece.nbytes
+        if arriving.missing_bytes:
             return
-        for other in self._sources:  # what they still bring of it is not wanted any more
+
+        # The frame is complete. Other connections may be in the middle of duplicates, which must
+        # not write into the window any more, because this place will be reused.
+        for other in self._live:
             if other.piece is not None and other.piece.frame == piece.frame:
                 other.target = None
         if piece.head.nbytes:
-            place = arriving.start % self._room.nbytes
-            chunk = self._room[place : place + piece.head.nbytes]
+            place = arriving.start % self._window.nbytes
+            chunk = self._window[place : place + piece.head.nbytes]
             if xxhash.xxh3_64_intdigest(chunk) != piece.head.value:
                 raise RemoteProtocolError(f"a chunk from {self.peer} does not match its checksum")
-        while (first := self._arriving.get(self._next)) is not None and not first.missing:
-            del self._arriving[self._next]
-            self._next += 1
-            self._whole.append((first.head, first.start))
-            os.eventfd_write(self._ready, 1)
+
+        # Hand over all frames that are complete and have no incomplete one before them.
+        while True:
+            oldest = self._arriving.get(self._next_frame)
+            if oldest is None or oldest.missing_bytes:
+                return
+            del self._arriving[self._next_frame]
+            self._next_frame += 1
+            self._complete_frames.append((oldest.head, oldest.start))
+            os.eventfd_write(self._ready_fd, 1)

@@ -67,7 +67,7 @@ def add_up(rings: list[Ring], count: int = 300_000) -> None:
 
 
 @pytest.mark.slow
-def test_a_way_that_is_cut_stops_nobody() -> None:
+def test_a_path_that_is_cut_stops_nobody() -> None:
     with benchmark("wan_net") as wan, ExitStack() as undo:
         good, cut = wan.Quality(rate_mbit=200, delay_ms=2), wan.Quality(loss=1)
         net = undo.enter_context(wan.Wan(2, good, paths=2))
@@ -107,10 +107,10 @@ def test_connections_that_end_take_nothing_along_but_the_last() -> None:
     with ring_of(SETTINGS, SETTINGS) as rings:
         lane = rings[0]._out
         assert isinstance(lane, StripedOut)
-        for way in lane._all[:-1]:
-            way.sock.shutdown(socket.SHUT_RDWR)
+        for connection in lane._connections[:-1]:
+            connection.sock.shutdown(socket.SHUT_RDWR)
             add_up(rings)
-        lane._all[-1].sock.shutdown(socket.SHUT_RDWR)
+        lane._connections[-1].sock.shutdown(socket.SHUT_RDWR)
         with pytest.raises(PeerLostError):
             add_up(rings)
 
@@ -162,7 +162,7 @@ def test_ranks_with_different_numbers_of_connections(quantise: Quantisation | No
         assert all(torch.allclose(tensor, torch.tensor(3.0)) for tensor in tensors)
 
 
-def test_one_way_that_can_not_be_reached_is_left_out() -> None:
+def test_one_path_that_can_not_be_reached_is_left_out() -> None:
     meetings = [RingRendezvous(Identity("run", "rank", n, 7), bytes(32)) for n in range(2)]
     with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(2) as pool:
         dead = f"127.0.0.1:{silent.getsockname()[1]}"

@@ -50,7 +50,7 @@ class World:
         self.paths = [Path(rate) for rate in rates]
         self.striping = make(len(rates), WINDOW, HEADER)
         self.now_s = 0.0
-        self.sizes: dict[int, tuple[int, int]] = {}  # frames under way: first byte, bytes
+        self.sizes: dict[int, tuple[int, int]] = {}  # frames in flight: first byte, bytes
         self.got: dict[int, Counter[int]] = {}
         self.whole: list[tuple[float, int]] = []
         self.given: Counter[int] = Counter()
@@ -206,7 +206,7 @@ def test_everything_arrives_while_one_path_works(seeds) -> None:
 class SendsNothingAgain(Striping):
     """Relies on TCP."""
 
-    def _late(self, number: int, now_s: float) -> Piece | None:
+    def _late_piece(self, number: int, now_s: float) -> Piece | None:
         return None
 
 
@@ -214,7 +214,7 @@ class ForgetsTheGone(Striping):
     """What a path had when it ended is lost."""
 
     def gone(self, number: int) -> None:
-        self._paths[number].under_way.clear()
+        self._paths[number].in_flight.clear()
         for piece in self._pieces:
             piece.sent_s = float("inf") if number in piece.paths else piece.sent_s
 
