@@ -136,6 +136,25 @@ class Plain:
             onward.send(head, target)
 
 
+class Repairing(Plain):
+    """The :class:`Codec` of a repair, which lets the lane verify a chunk before it is stored.
+
+    A repair's chunks also pass the ranks that have them already. If one were received straight into
+    the result, a corrupt chunk would overwrite a good copy that the rank still reports as held.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(None)
+
+    def keep(self, lane: InLane, target: memoryview, onward: OutLane | None, head: Head) -> None:
+        """Receive the chunk in the lane's buffer, copy it to ``target``, and forward it."""
+        if target.nbytes:
+            copy(lane.borrow(), target)
+            lane.give_back()
+        if onward is not None:
+            onward.send(head, target)
+
+
 class Quantised:
     """The :class:`Codec` that sends values quantised, and adds partial sums in float32.
 

@@ -53,7 +53,7 @@ from ftrain.comms.fleet.protocol.ring.ring import (
     RingOperation,
 )
 from ftrain.comms.fleet.protocol.ring.ring_barrier import RingBarrier
-from ftrain.comms.fleet.ring.codec import Plain, codec_for
+from ftrain.comms.fleet.ring.codec import Repairing, codec_for
 from ftrain.comms.fleet.ring.counters import LinkTraffic
 from ftrain.comms.fleet.ring.lanes import InLane, OutLane, garbled, lost, read_tcp_state
 from ftrain.comms.fleet.ring.part import Operation, Part
@@ -250,7 +250,7 @@ class Ring:
         plan = RepairOperation(self.rank, self.ranks, sources, lacks)
         # The chunks are final results, so they are copied bit for bit, even if the operation was
         # quantised. `saved` is carried over, so that an interrupted repair can still be undone.
-        new_part = Part(part.work, part.rank, part.layout, plan, 0, Plain(None), part.saved)
+        new_part = Part(part.work, part.rank, part.layout, plan, 0, Repairing(), part.saved)
         self._add_part(op, number, new_part, last, Operation(over, ask, allowed=ask is None))
 
     def withdraw(self, op: OpId) -> bool:

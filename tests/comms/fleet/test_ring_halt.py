@@ -15,7 +15,7 @@ import torch
 import xxhash
 
 from ftrain.comms.fleet.protocol.ring.chunk_frames import HEADER_BYTES, FrameKind, Head, HeadSender
-from ftrain.comms.fleet.protocol.ring.ring import Kind, OpId, Phase
+from ftrain.comms.fleet.protocol.ring.ring import ChunkId, Kind, OpId, Phase
 from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
 from ftrain.comms.fleet.ring.ring import Ring
 from ftrain.comms.fleet.ring.stream_lane import StreamIn, StreamOut
@@ -27,10 +27,10 @@ OP = OpId(0, 0)
 SMALL, LARGE = 1000, 150_000  # elements, for chunks that come at once and in parts
 
 
-def frame(sender: HeadSender, phase: Phase, segment: int, data: bytes) -> bytes:
+def frame(sender: HeadSender, phase: Phase, segment: int, data: bytes, op: OpId = OP) -> bytes:
     """A chunk as it travels."""
     check = xxhash.xxh3_64_intdigest(data)
-    head = Head(FrameKind.CHUNK, OP, 0, 0, phase, segment, nbytes=len(data), value=check)
+    head = Head(FrameKind.CHUNK, op, 0, 0, phase, segment, nbytes=len(data), value=check)
     return sender.seal(head) + data
 
 
@@ -108,6 +108,35 @@ def test_what_is_garbled_goes_no_further(where: float) -> None:
         ring.halt()
     own = HEADER_BYTES + len(frame(HeadSender(KEY), Phase.REDUCE, 1, bytes(2 * LARGE)))
     assert HEADER_BYTES < len(sent) <= own
+
+
+@pytest.mark.parametrize("garbled", [False, True])
+def test_a_repair_does_not_spoil_a_chunk_that_is_held(garbled: bool) -> None:
+    """A repair also passes the ranks that have the chunk, and the next repair may rely on them."""
+    result = torch.ones(SMALL // 2).numpy().tobytes()
+    with between(SMALL) as (left, right, tensor, ring, failed), drained(right):
+        sender = HeadSender(KEY)
+        left.sendall(sender.seal(Head(FrameKind.BEGUN, OP, 0, 1)))
+        left.sendall(frame(sender, Phase.REDUCE, 0, bytes(2 * SMALL)))
+        left.sendall(frame(sender, Phase.GATHER, 1, result))
+        left.shutdown(socket.SHUT_WR)
+        assert failed.wait(5)
+        part = ring.halt()[OP].parts[0]
+    expected = tensor.clone()
+
+    with between(SMALL) as (left, right, _, ring, failed), drained(right):
+        repair, sender = OpId(1, 0), HeadSender(KEY)
+        ring.mend(repair, 0, part, {ChunkId(1, 0): 1}, last=True, over=lambda: None)
+        left.sendall(sender.seal(Head(FrameKind.BEGUN, repair, 0, 1)))
+        chunk = bytearray(frame(sender, Phase.GATHER, 1, result, repair))
+        chunk[-1] ^= garbled
+        left.sendall(chunk)
+        left.shutdown(socket.SHUT_WR)
+        assert failed.wait(5)
+        found = ring.halt()[repair]
+    assert found.whole != garbled
+    assert found.parts[0].held() == [True, True]
+    assert torch.equal(tensor, expected)
 
 
 def test_a_result_that_all_have_counts_though_the_neighbour_dies_just_then() -> None:
