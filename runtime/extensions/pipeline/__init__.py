@@ -2,11 +2,43 @@
 
 Read ``module.py`` first.  ``Pipeline`` runs torch's schedules and tells
 ``runtime/state/tensors/sharding.py`` which ranks hold each parameter, so snapshots and parity treat
-a stage like any other shard.
+a stage like any other shard.  docs/reference/pipelines.md has the settings and their limits.
 
-For CheckFree, ``recovery/protocol/checkfree.py`` replaces the exact restore
-plan with an incomplete snapshot and a list of lost stages.  All ranks restore what is left, the
-neighbours send their weights to the lost stage, and a snapshot follows before the first step.
+CheckFree (arXiv 2506.15461) approximates a lost stage from its neighbours:
+
+===========================  ===================================================================
+In the paper                 Here
+===========================  ===================================================================
+A stage's layers             Its *blocks*.  ``first`` and ``last`` are the (de)embedding layers
+Recovering a stage           ``StageState.rebuild``; the neighbours are its *sources*
+The weights of the average   ``neighbour_weights``, from each source's ``Pipeline.gradient_norm``
+The higher learning rate     ``StageState.lr_scales``
+CheckFree+'s second order    ``swap``: a second ``Route``, in ``swapped_order``
+===========================  ===================================================================
+
+When a stage's node is lost, also in the middle of a step:
+
+1. The generation ends, as after any failure, and the agents kill all other ranks.  The unfinished
+   step is discarded.  If only a rank has died, its node's snapshot restores it exactly.
+2. ``recovery/protocol/checkfree.py`` finds a snapshot that lacks only whole stages, no two of them
+   adjacent.  It plans to restore that, unless an exact copy is recent enough.
+3. New ranks restore what is left of the snapshot.  A lost stage's ranks get only their non-sharded
+   state, such as the data position, from other nodes' copies, and the tensors that others share.
+4. ``observer.py`` calls ``StageState.rebuild`` (``stage.py``) on every rank.  The neighbours send
+   their gradient norms and weights, and the lost stage averages them (``averaging.py``).
+5. The ranks take a snapshot before their first step.
+
+A rebuild writes only to live tensors.  If a process dies during steps 3 to 5, the generation ends
+again, and the planner starts over with the snapshots that are left then.  If the new snapshot is
+complete by then, it is restored like any other.  If a neighbour's node is gone too, CheckFree is
+impossible: the job uses parity or a checkpoint, and fails if it has neither.
+
+Where we depart from the paper:
+
+- Surviving ranks restart too, and return to their newest snapshot.  The paper's keep running.
+- An exact restore wins if it costs at most ``recovery.rollback_steps_max`` more steps.
+- ``recovery.rebuild`` offers two alternatives to the average: ``skip`` and ``initial``.
+- A stage may be sharded with FSDP2.  Each shard is then averaged from the neighbours' same shard.
 
 Building and running a pipeline:
 

@@ -16,7 +16,10 @@ def gradient_norm(parameters: Iterable[torch.Tensor]) -> float:
 
 
 def gradient_norm_on(parameters: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
-    """:func:`gradient_norm` as a float64 scalar on ``device``; of a DTensor, the local shard's."""
+    """Return the gradients' L2 norm as a float64 scalar on ``device``, without waiting for a GPU.
+
+    Only the local shard of a DTensor counts.
+    """
     norms = [
         torch.linalg.vector_norm(
             local_part(p.grad), dtype=torch.promote_types(p.grad.dtype, torch.float32)
@@ -31,10 +34,14 @@ def gradient_norm_on(parameters: Iterable[torch.Tensor], device: torch.device) -
 
 
 def neighbour_weights(norms: Sequence[float], power: float) -> list[float]:
-    """Weights in proportion to ``norm ** power``; equal ones if a norm is zero or not finite."""
+    """Return the neighbours' weights in the average, in proportion to ``norm ** power``.
+
+    The weights add up to 1.  They are equal if any gradient norm is zero or not finite.
+    """
     if not all(0 < norm < math.inf for norm in norms):
         return [1 / len(norms)] * len(norms)
-    raised = [math.pow(norm / max(norms), power) for norm in norms]  # can't overflow
+    # Dividing by the largest norm first keeps the power from overflowing.
+    raised = [math.pow(norm / max(norms), power) for norm in norms]
     return [value / sum(raised) for value in raised]
 
 
@@ -42,7 +49,7 @@ def neighbour_weights(norms: Sequence[float], power: float) -> list[float]:
 def average_into(
     target: torch.Tensor, sources: Sequence[torch.Tensor], weights: Sequence[float]
 ) -> None:
-    """Overwrite ``target`` with the weighted sum, computed in float32 at least."""
+    """Overwrite ``target`` with the weighted sum of ``sources``, computed in float32 or wider."""
     wide = torch.promote_types(target.dtype, torch.float32)
     total = sources[0].to(wide) * weights[0]
     for source, weight in zip(sources[1:], weights[1:], strict=True):

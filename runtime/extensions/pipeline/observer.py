@@ -12,7 +12,7 @@ from ftrain.runtime.step.observers.views import StepView
 
 
 class _PipelineObserver(StepObserver):
-    """A pipeline stage's part in CheckFree, and the last check of its batches."""
+    """Calls the ``StageState`` around the restore and around each optimizer step."""
 
     def __init__(self, lifecycle: StepView, stage: StageState) -> None:
         super().__init__(lifecycle)
@@ -23,8 +23,10 @@ class _PipelineObserver(StepObserver):
         self._stage.prepare(self._run.training, local_ranks, self._lifecycle.warn)
 
     def restored(self) -> None:
+        """Rebuild the stages that the restore plan names, if any."""
         with self._lifecycle.in_phase(Phase.UNTRACKED):
             self._stage.rebuild(self._generation.rebuilds)
+        # The agent reads these from the telemetry page, for the report of the incident.
         self._page[Word.REBUILD_STAGE] = self._stage.pipeline.stage
         self._page[Word.REBUILD_WEIGHT] = round(self._stage.first_weight * WEIGHT_ONE)
         if self._generation.rebuilds and self._run.finished:
@@ -39,9 +41,11 @@ class _PipelineObserver(StepObserver):
         self._stage.after_optimizer(optimizer)
 
     def before_finish(self) -> None:
+        """Finish the check of the last batches, whose result a GPU may still be computing."""
         self._stage.pipeline.batch_check.verify(wait=True)
 
     def objection(self, *, regroup: bool) -> str:
+        """A stage can't recover in place, so a failure restarts all ranks."""
         return "it is a pipeline stage"
 
 
