@@ -14,8 +14,10 @@ from torch import Tensor
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.comms.errors import SessionError
 
-_CHECKED_TARGETS = 4096  # elements of each batch
-_MULTIPLIER, _MODULUS = 165_902_207, 268_435_399  # small enough for a sum that float64 holds
+_CHECKED_TARGETS = 4096  # the checksum covers at most this many elements of a batch
+# These give each byte a weight by its position, small enough that float64 holds the sum exactly.
+_MULTIPLIER = 165_902_207
+_MODULUS = 268_435_399
 
 
 def checksum(targets: Tensor) -> Tensor:
@@ -29,29 +31,36 @@ def checksum(targets: Tensor) -> Tensor:
 class BatchCheck:
     """Compares the ranks' checksums.  It waits for a GPU only in the first step.
 
-    A later wrong step is raised by a following call, once the GPU has finished that step.  It never
-    raises itself: only the ranks whose GPU is quick would see it, and the others would go on.
+    On a GPU, the result of a later step is copied to the host in the background.  A mismatch is
+    raised by a following call, once that copy has arrived.  The step's own call never raises it:
+    only the ranks with a quick GPU would see the result, and the others would go on.
     """
 
     def __init__(self, stages: int) -> None:
         self._stages = stages
+        # For each unchecked step: which stages differ from stage 0, and the event of that copy.
         self._pending: deque[tuple[Tensor, StreamEvents]] = deque()
-        self._first = True
+        self._is_first = True
 
     def add(self, checksums: Tensor) -> Tensor:
-        """Take one checksum for each rank.  Returns whether any differ, on their device."""
+        """Check a batch.  The Pipeline calls this in each ``step`` and ``evaluate``.
+
+        ``checksums`` has one for each rank, by replica and stage.  Returns whether any differ
+        within a replica, as a boolean tensor on their device.
+        """
         self.verify(wait=False)
         by_replica = checksums.reshape(-1, self._stages)
         differs = (by_replica != by_replica[:, :1]).any(0)
         on_host = copy_to_host(differs)
         self._pending.append((on_host, StreamEvents(gpus_of([differs]))))
-        first, self._first = self._first, False
-        if first or not differs.is_cuda:
+        is_first = self._is_first
+        self._is_first = False
+        if is_first or not differs.is_cuda:
             self.verify(wait=True)
         return differs.any()
 
     def verify(self, *, wait: bool) -> None:
-        """Raise SessionError for a wrong batch; ``wait``: also in steps that the GPU still runs."""
+        """Raise SessionError for a mismatch.  Only ``wait`` covers steps that a GPU still runs."""
         while self._pending and (wait or self._pending[0][1].query()):
             differs, copied = self._pending.popleft()
             if wait:

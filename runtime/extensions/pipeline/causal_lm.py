@@ -1,4 +1,4 @@
-"""A Hugging Face causal language model as a pipeline.
+"""Runs a Hugging Face causal language model as a pipeline.
 
 Every stage runs the model's own ``forward``, with stand-ins for the other stages' modules.  Masks,
 positions and whatever else lies between the modules are therefore the model's own.
@@ -19,9 +19,10 @@ _IGNORED = -100  # a label that has no loss
 
 
 def parts_of(model: Any) -> tuple[list[str], str, list[str]]:
-    """``first``, ``blocks`` and ``last`` of a causal language model, in the order of its modules.
+    """Return the paths of a causal language model's ``first``, ``blocks`` and ``last``.
 
-    Raises SessionError for any other model.
+    The blocks are the ``ModuleList`` with the most parameters.  The other modules with state are
+    assumed to run in the order of their registration.  Raises SessionError for any other model.
     """
     config = getattr(model, "config", None)
     lists = {n: m for n, m in model.named_modules() if isinstance(m, nn.ModuleList)}
@@ -42,6 +43,7 @@ def parts_of(model: Any) -> tuple[list[str], str, list[str]]:
 
 
 def _units(module: nn.Module, prefix: str, blocks: str) -> Iterator[str]:
+    """Yield the paths of ``blocks`` and of the modules with state that lie beside its ancestors."""
     for name, child in module.named_children():
         if blocks.startswith(f"{prefix}{name}."):
             yield from _units(child, f"{prefix}{name}.", blocks)
@@ -50,13 +52,13 @@ def _units(module: nn.Module, prefix: str, blocks: str) -> Iterator[str]:
 
 
 def initializer(model: Any) -> Callable[[nn.Module], None]:
-    """What the model initialises a module with."""
+    """Return the model's own function that initialises one of its modules."""
     initialize: Callable[[nn.Module], None] = model._init_weights
     return initialize
 
 
 def count_labels(labels: Tensor) -> Tensor:
-    """How many tokens are predicted."""
+    """Count the labels that have a loss.  The model shifts them, so a row's first has none."""
     return (labels[:, 1:] != _IGNORED).sum()
 
 
@@ -91,8 +93,13 @@ class _Done(Exception):
 class CausalLMStage:
     """What a rank computes at one position of the pipeline.
 
-    ``modules``: those that it runs there, by path.  ``first``, ``last``: whether that position is
-    the pipeline's first or last.
+    It runs the model's ``forward`` from the top.  Earlier stages' modules return placeholders, this
+    stage's first block gets the received hidden states, and ``forward`` is left after its last.
+
+    Args:
+        blocks: the paths of this stage's blocks.
+        modules: the modules that the rank runs at this position, by path.
+        first, last: whether the position is the pipeline's first or last.
     """
 
     def __init__(
@@ -105,9 +112,13 @@ class CausalLMStage:
         first: bool,
         last: bool,
     ) -> None:
-        self._outline, self._blocks, self._modules = outline, blocks, modules
-        self._first, self._last = first, last
+        self._outline = outline
+        self._blocks = blocks
+        self._modules = modules
+        self._first = first
+        self._last = last
         self._all_blocks = [path for stage in partition.blocks for path in stage]
+        # The output width of each embedding, for its placeholder on later stages.
         self._widths = {
             unit: module.embedding_dim
             for unit in partition.first
@@ -116,24 +127,30 @@ class CausalLMStage:
         }
 
     def __call__(self, x: Tensor, /, **kwargs: Any) -> Any:
-        """The logits at the last position, and the hidden states at the others."""
-        flow: Any = x  # what the newest real block returned, which the stand-ins hand on
+        """Return the logits at the last position, and the hidden states at the others.
+
+        ``x`` is the previous stage's output, or the token ids at the first position.
+        """
+        hidden: Any = x  # the hidden states, which other stages' blocks pass on unchanged
 
         def handle(path: str, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
-            nonlocal flow
+            nonlocal hidden
+            # The first stage takes the hidden states from ``forward``, after the embeddings.
             if self._first and path == self._all_blocks[0]:
-                flow = args[0] if args else options["hidden_states"]
+                hidden = args[0] if args else options["hidden_states"]
+            # Another stage's module needs only an output of the right shape.
             if path not in self._modules:
                 if path in self._widths:
                     return x.new_zeros(*args[0].shape, self._widths[path])
-                return flow if path in self._all_blocks else args[0]
+                return hidden if path in self._all_blocks else args[0]
+
             if path == self._blocks[0] and args:
-                args = flow, *args[1:]
+                args = hidden, *args[1:]
             elif path == self._blocks[0]:
-                options["hidden_states"] = flow
+                options["hidden_states"] = hidden
             output = self._modules[path](*args, **options)
             if path == self._blocks[-1]:
-                flow = output
+                hidden = output
                 if not self._last:
                     raise _Done
             return output
@@ -142,4 +159,4 @@ class CausalLMStage:
         try:
             return self._outline.run(handle, **kwargs | {"use_cache": False})[0]
         except _Done:
-            return flow if isinstance(flow, Tensor) else flow[0]
+            return hidden if isinstance(hidden, Tensor) else hidden[0]

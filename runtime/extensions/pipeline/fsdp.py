@@ -1,4 +1,8 @@
-"""FSDP2 inside a stage: what is supported, and how it is set up."""
+"""Checks and sets up FSDP2 inside a stage, for ``Pipeline.fix_sharding``.
+
+A stage may be sharded over its own replicas, and in no other way.  In this file, a *unit* is a
+module to which ``fully_shard`` was applied.
+"""
 
 from __future__ import annotations
 
@@ -39,35 +43,38 @@ def sum_gradients(units: Sequence[Any]) -> None:
 def problems(
     module: nn.Module, partition: Partition, ranks: range, device: torch.device
 ) -> Iterator[str]:
-    """What is unsupported in the sharding of a stage that runs on ``ranks``."""
-    units = [path for path, one in module.named_modules() if is_unit(one)]
+    """Yield an error message for each unsupported sharding in the stage that runs on ``ranks``."""
+    # The path of the stage's root module is "".
+    units = [path for path, submodule in module.named_modules() if is_unit(submodule)]
     for path in filter(None, units):
         if not within(path, partition.units):
             yield f"fully_shard was applied to {path}, which the pipeline never calls: {ADVICE}"
     for name, parameter in module.named_parameters():
         if not is_dtensor(parameter):
             continue
+        # FSDP2 shards along the mesh's last dimension, and HSDP replicates along the one before.
         *outer, inner = parameter.placements
         managed = "" in units or within(name, units)
-        found = sorted(parameter.device_mesh.mesh.flatten().tolist())
-        if not managed or inner.is_partial() or not all(one.is_replicate() for one in outer):
+        mesh_ranks = sorted(parameter.device_mesh.mesh.flatten().tolist())
+        if not managed or inner.is_partial() or not all(p.is_replicate() for p in outer):
             yield (
                 f"{name} is sharded, but not by FSDP2 within its stage, and a Pipeline has no "
                 f"tensor parallelism: {ADVICE}"
             )
-        elif found != list(ranks):
+        elif mesh_ranks != list(ranks):
             yield (
-                f"{name} is sharded over ranks {found}, and its stage runs on ranks "
+                f"{name} is sharded over ranks {mesh_ranks}, and its stage runs on ranks "
                 f"{list(ranks)}: {ADVICE}"
             )
         elif local_part(parameter).device.type != device.type:
             yield f"{name} is not on {device}: a Pipeline does not support FSDP2's CPU offloading"
+
+    # Sharding the modules of a tied parameter separately gives each of them its own copy.
     tensors = dict(module.named_parameters(remove_duplicate=False))
     for name, tensor in tensors.items():
         first = partition.first_name.get(name, name)
-        if (other := tensors.get(first, tensor)) is not tensor and (
-            is_dtensor(tensor) or is_dtensor(other)
-        ):
+        tied = tensors.get(first, tensor)
+        if tied is not tensor and (is_dtensor(tensor) or is_dtensor(tied)):
             yield (
                 f"fully_shard has untied {first} and {name}: leave both to "
                 "fully_shard(pipeline.module, mesh=pipeline.mesh)"
@@ -75,7 +82,10 @@ def problems(
 
 
 def layouts(module: nn.Module, ranks: range) -> dict[str, str]:
-    """For each sharded parameter, a text that is equal on ranks whose shards correspond."""
+    """Describe how each sharded parameter is sharded, as a text that ranks can compare.
+
+    The mesh is given in replica numbers instead of ranks, so that stages can be compared too.
+    """
     return {
         name: f"{p.placements} on {((p.device_mesh.mesh - ranks.start) // ranks.step).tolist()}"
         for name, p in module.named_parameters(remove_duplicate=False)
@@ -86,13 +96,18 @@ def layouts(module: nn.Module, ranks: range) -> dict[str, str]:
 def difference(
     found: Sequence[Sequence[Mapping[str, str]]], partition: Partition, *, checkfree: bool
 ) -> str:
-    """What has to be sharded alike and is not; ``found``: :func:`layouts` by stage and replica."""
+    """Return an error message if ranks that must be sharded alike are not; otherwise "".
+
+    Those are the replicas of a stage, the stages that share a parameter, and under CheckFree the
+    blocks of all stages.  ``found`` has each rank's :func:`layouts`, by stage and replica.
+    """
     for stage, replicas in enumerate(found):
-        if any(one != replicas[0] for one in replicas):
+        if any(replica != replicas[0] for replica in replicas):
             return f"the replicas of stage {stage} are sharded differently: {ADVICE}"
     for name, stages in partition.stages_of.items():
         if len({found[stage][0].get(name) for stage in stages}) > 1:
             return f"{name} is sharded differently on stages {sorted(stages)}: {ADVICE}"
+    # Key each stage's layouts by the block's index within the stage, and the name in the block.
     blocks = [
         {
             (index, name.removeprefix(path)): layout
@@ -102,6 +117,6 @@ def difference(
         }
         for paths, replicas in zip(partition.blocks, found, strict=True)
     ]
-    if checkfree and any(one != blocks[0] for one in blocks):
+    if checkfree and any(of_stage != blocks[0] for of_stage in blocks):
         return f"CheckFree averages shards, so all stages' blocks must be sharded alike: {ADVICE}"
     return ""

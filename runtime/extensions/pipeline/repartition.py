@@ -1,7 +1,8 @@
 """Loads a checkpoint into a Pipeline with other stages.
 
 Tensors keep their names in the whole model, so the restore finds them in any rank's file.
-``runtime/state/repartition/merge.py`` does the same for the rest, as for a script's own stages.
+This file builds the non-sharded state, such as the buffers and the data position, from that of the
+saved ranks.  ``runtime/state/repartition/merge.py`` does most of that, as for custom stages.
 """
 
 from __future__ import annotations
@@ -21,29 +22,41 @@ Tree = dict[str, Any]
 def repartition(
     state: TrainingState, stage: Any, saved: Sequence[Tree], tensors: Collection[str]
 ) -> Tree:
-    """This rank's non-sharded state, made from that of all ``saved`` ranks.
+    """Return this rank's non-sharded state, made from that of all ``saved`` ranks.
 
-    ``stage`` is its ``StageState``, and ``tensors`` are the names in the checkpoint.  Raises
-    StateError for another model.
+    The restore calls this if the checkpoint has other stages or replicas.  ``stage`` is this rank's
+    ``StageState``, and ``tensors`` are the names in the checkpoint.  Raises StateError if the
+    checkpoint is of another model.
     """
-    pipeline, name = stage.pipeline, stage.name
-    there = {tensor.removeprefix(f"{name}/") for tensor in tensors if tensor.startswith(f"{name}/")}
-    if odd := there ^ set(map(plain_name, pipeline.partition.stages_of)):
-        side = "the saved run" if min(odd) in there else "this script's model"
-        raise StateError(f"{min(odd)} is only in {side}: use another run directory")
-    stages = (saved_layout(saved[0]) or [1])[0]
-    if saved_layout(saved[0])[3:]:  # a stage's ranks were consecutive
-        replicas = len(saved) // stages
-        saved = [one for replica in range(replicas) for one in saved[replica::replicas]]
-    first = pipeline.replica * stages % len(saved)
-    states = [small["state"] for small in (*saved[first:], *saved[:first])]  # own replica first
+    pipeline = stage.pipeline
+    name = stage.name
+    prefix = f"{name}/"
+    saved_names = {tensor.removeprefix(prefix) for tensor in tensors if tensor.startswith(prefix)}
+    if unmatched := saved_names ^ set(map(plain_name, pipeline.partition.stages_of)):
+        side = "the saved run" if min(unmatched) in saved_names else "this script's model"
+        raise StateError(f"{min(unmatched)} is only in {side}: use another run directory")
+
+    # Order the saved ranks by replica, and within a replica by stage.  A run without a Pipeline has
+    # no layout, and a fourth entry means that each stage's ranks were consecutive.
+    saved_stages = (saved_layout(saved[0]) or [1])[0]
+    if saved_layout(saved[0])[3:]:
+        replicas = len(saved) // saved_stages
+        saved = [tree for replica in range(replicas) for tree in saved[replica::replicas]]
+
+    # This replica continues the saved one that begins at ``first``, whose values come first.
+    first = pipeline.replica * saved_stages % len(saved)
+    states = [tree["state"] for tree in (*saved[first:], *saved[:first])]
     own = saved[state.rank % len(saved)]
     merged, _ = merge_stages(state, own["state"], states, {})
-    # The script's other models are not part of the pipeline.
+
+    # The script's other models are not part of the pipeline, and stay as one rank saved them.
     for part in ("buffers", "extra", "state_dict"):
-        others = {key: one for key, one in own["state"].get(part, {}).items() if key != name}
-        merged[part] |= {key: one for key, one in others.items() if key in state.models}
-    scales = union(one["objects"].get(STAGE, {}).get("lr_scales", {}) for one in states)
+        others = {key: value for key, value in own["state"].get(part, {}).items() if key != name}
+        merged[part] |= {key: value for key, value in others.items() if key in state.models}
+
+    # A rebuilt block keeps its higher learning rate on whichever stage holds it now.
+    scales = union(tree["objects"].get(STAGE, {}).get("lr_scales", {}) for tree in states)
     scales = {key: scale for key, scale in scales.items() if not pipeline.held_elsewhere(key)}
     merged["objects"][STAGE] = stage.state_dict() | {"lr_scales": scales}
+    # DDP's saved buckets belong to the old layout, and are dropped.
     return {**own, "state": merged, "data": saved[first]["data"], "buckets": []}

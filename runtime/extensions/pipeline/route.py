@@ -1,4 +1,7 @@
-"""Runs micro-batches through the stages in one order, on a schedule of torch's."""
+"""Runs micro-batches through the stages in one order, with one of torch's pipeline schedules.
+
+A stage's *position* is its place in that order.  The two differ only on CheckFree+'s swapped route.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class StageModule(nn.Module):
         self, first: Sequence[nn.Module], blocks: Sequence[nn.Module], last: Sequence[nn.Module]
     ) -> None:
         super().__init__()
-        self.first, self.last = nn.Sequential(*first), nn.Sequential(*last)
+        self.first = nn.Sequential(*first)
+        self.last = nn.Sequential(*last)
         self.blocks = nn.ModuleList(blocks)
 
     def forward(self, x: Any, /, **kwargs: Any) -> Any:
@@ -35,38 +39,47 @@ class StageModule(nn.Module):
 
 
 class _Position(nn.Module):
-    """What torch's schedule calls.  It hides the stage's modules, because torch would discard the
-    gradients of sharded ones whenever it infers shapes."""
+    """The module that torch's schedule calls on this rank.
+
+    It hides the stage's modules from torch, which would discard the gradients of sharded ones
+    whenever it infers shapes.  ``sends`` is whether another stage follows.
+    """
 
     def __init__(self, compute: Callable[..., Any], root: nn.Module, *, sends: bool) -> None:
         super().__init__()
-        self._parts, self._sends = (compute, root), sends
+        self._hidden = (compute, root)  # modules in a tuple are not registered as children
+        self._sends = sends
         self.probing = False  # the next call only infers shapes
 
     def forward(self, *xs: Tensor, **kwargs: Any) -> Any:
-        compute, root = self._parts
-        probing, self.probing = self.probing, False
-        for x in xs if len(xs) > 1 else ():
-            if x.requires_grad and x.is_leaf:
-                x.grad = torch.zeros_like(x)  # torch sends one back, even if x is not used
-        # torch infers shapes from uninitialised input, again after every restart.
+        compute, root = self._hidden
+        probing = self.probing
+        self.probing = False
+        # torch sends a gradient back for every input, even for one that the blocks don't use.
+        if len(xs) > 1:
+            for x in xs:
+                if x.requires_grad and x.is_leaf:
+                    x.grad = torch.zeros_like(x)
+        # torch infers shapes with an extra pass on uninitialised input, again after every restart.
+        # That pass must not change the training state, or a resumed run would differ.
         with without_trace(root, xs[0].device) if probing else nullcontext():
             output = root(compute, xs if len(xs) > 1 else xs[0], **kwargs)
-        return (
-            map_tensors(_sendable, output) if self._sends or isinstance(output, Tensor) else output
-        )
+        if self._sends or isinstance(output, Tensor):
+            return map_tensors(_sendable, output)
+        return output
 
 
 def _sendable(output: Tensor) -> Tensor:
+    """Return a stage's output as torch's sends need it: contiguous, and expecting a gradient."""
     if torch.is_grad_enabled() and output.is_floating_point() and not output.requires_grad:
-        # torch decides once whether a stage gets gradients, and it may be unfrozen later.
+        # torch decides once whether a stage gets gradients, and a frozen one may be unfrozen later.
         output = output.detach().requires_grad_()
     return output.contiguous()
 
 
 @contextmanager
 def without_trace(root: nn.Module, device: torch.device) -> Iterator[None]:
-    """Undoes changes to the RNG state and to persistent buffers; the other buffers are caches."""
+    """Undo the block's changes to the RNG state and to persistent buffers.  Others are caches."""
     saved = [
         (module._buffers, name, buffer)
         for module in root.modules()
@@ -84,9 +97,13 @@ def without_trace(root: nn.Module, device: torch.device) -> Iterator[None]:
 
 
 class Route:
-    """One order of the stages; ``order`` has the group rank for each position.
+    """Runs micro-batches through the stages of one replica, in one order.
 
-    ``compute`` is this rank's part, and ``root`` the :class:`Stage` that holds its modules.
+    Args:
+        compute: what this rank computes at its position.
+        root: the ``Stage`` that holds this rank's modules.
+        order: the stage at each position, which is also its rank in ``group``.
+        schedule: a key of ``SCHEDULES``.
     """
 
     def __init__(
@@ -99,27 +116,37 @@ class Route:
         microbatches: int,
         loss_fn: LossFunction,
     ) -> None:
-        self.compute, self._order, self._group = compute, list(order), group
-        self._kind, self._microbatches, self._loss_fn = SCHEDULES[schedule], microbatches, loss_fn
+        self.compute = compute
+        self._order = list(order)
+        self._group = group
+        self._schedule_class = SCHEDULES[schedule]
+        self._microbatches = microbatches
+        self._loss_fn = loss_fn
         self._position = self._order.index(dist.get_rank(group)) if len(order) > 1 else 0
         self._module = _Position(compute, root, sends=self._position < len(order) - 1)
-        self._newest: tuple[object, Any] = None, None  # a schedule serves one shape of input
+        # A schedule serves one kind of input.  The newest is kept, with that input's description.
+        self._input_key: object = None
+        self._cached_schedule: Any = None
         self.sharing: dist.ProcessGroup | None = None
         """A gloo group of the replicas that shard the stage: they have to infer shapes together."""
 
     def run(
         self, inputs: Tensor, targets: Tensor, kwargs: Mapping[str, Any], *, backward: bool
     ) -> list[Tensor]:
-        """The micro-batches' losses on the last stage, and none elsewhere."""
+        """Run a batch forward, and with ``backward`` also back.  All stages call this together.
+
+        Returns the micro-batches' losses at the last position, and [] at the others.
+        """
         losses: list[Tensor] = []
-        if len(self._order) == 1:
+        if len(self._order) == 1:  # a single stage needs no schedule
             for x, y, options in split(inputs, targets, kwargs, self._microbatches):
                 losses.append(self._loss_fn(self._module(x, **options), y))
                 if backward:
                     torch.autograd.backward(losses[-1])
             return losses
         schedule = self._schedule(inputs)
-        (schedule.step if backward else schedule.eval)(
+        run_schedule = schedule.step if backward else schedule.eval
+        run_schedule(
             *([inputs] if self._position == 0 else []),
             target=targets if self._position == len(self._order) - 1 else None,
             losses=losses,
@@ -129,14 +156,17 @@ class Route:
         return losses
 
     def _schedule(self, inputs: Tensor) -> Any:
+        """Return torch's schedule for such inputs.  A new shape, dtype or autocast replaces it."""
         from torch.distributed import pipelining  # slow to import
 
-        kind = inputs.device.type
-        autocast = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind)
+        device_type = inputs.device.type
+        autocast = torch.is_autocast_enabled(device_type) and torch.get_autocast_dtype(device_type)
         key = inputs.shape, inputs.dtype, autocast
-        changed = self._newest[0] != key
+        changed = self._input_key != key
+        # The pass that infers shapes runs FSDP2's collectives, so all replicas make it, or none.
         if self.sharing is not None:
-            dist.all_reduce(count := torch.tensor(int(changed), device="cpu"), group=self.sharing)
+            count = torch.tensor(int(changed), device="cpu")
+            dist.all_reduce(count, group=self.sharing)
             changed = bool(count)
         if changed:
             stage = pipelining.PipelineStage(
@@ -144,22 +174,24 @@ class Route:
             )
             stage.stage_index_to_group_rank = dict(enumerate(self._order))
             # torch's scaling would divide the gradients of an earlier route a second time.
-            schedule = getattr(pipelining, self._kind)(
+            schedule = getattr(pipelining, self._schedule_class)(
                 stage, self._microbatches, loss_fn=self._loss_fn, scale_grads=False
             )
-            self._newest = key, schedule
+            self._input_key = key
+            self._cached_schedule = schedule
             self._module.probing = True
-        return self._newest[1]
+        return self._cached_schedule
 
 
 def split(
     inputs: Tensor, targets: Tensor, kwargs: Mapping[str, Any], parts: int
 ) -> list[tuple[Tensor, Tensor, dict[str, Any]]]:
-    """Equal parts of a batch; what has no row for each sample goes to every part."""
+    """Split a batch into equal parts.  A value without one row per sample goes to every part."""
 
     def part(value: Any, index: int) -> Any:
-        def rows(one: Tensor) -> Tensor:
-            return one.tensor_split(parts)[index] if one.shape[:1] == inputs.shape[:1] else one
+        def rows(tensor: Tensor) -> Tensor:
+            has_samples = tensor.shape[:1] == inputs.shape[:1]
+            return tensor.tensor_split(parts)[index] if has_samples else tensor
 
         return map_tensors(rows, value)
 
@@ -178,13 +210,13 @@ def tensors_in(value: Any) -> list[Tensor]:
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
-    """``value`` with the function applied to the tensors in its tuples, lists and dicts."""
+    """Return ``value`` with ``function`` applied to the tensors in its tuples, lists and dicts."""
     if isinstance(value, Tensor):
         return function(value)
     if not tensors_in(value):
         return value
     if type(value) is dict:
         return {key: map_tensors(function, item) for key, item in value.items()}
-    if type(value) in (tuple, list) or hasattr(value, "_make"):  # the latter: a named tuple
+    if type(value) in (tuple, list) or hasattr(value, "_make"):  # a named tuple has _make
         return getattr(value, "_make", type(value))([map_tensors(function, v) for v in value])
     return value

@@ -33,14 +33,30 @@ from ftrain.runtime.state.training_state import TrainingState
 
 
 class StageState:
-    """What is saved of a stage besides its modules; ``name`` is the Pipeline's in the Session."""
+    """Holds what is saved of this rank's stage besides its modules, and rebuilds a lost stage.
+
+    The Session registers it under the name ``STAGE``, so each snapshot has its :meth:`state_dict`.
+    ``observer.py`` calls the other methods, in the training thread.
+
+    Attributes:
+        name: the Pipeline's name among the Session's models.
+        index: the number of this rank's stage.
+        lr_scales: the factor for the learning rate of each rebuilt block, by the block's path.
+        first_weight: the first source's weight in this stage's newest rebuild, for the report of
+            the incident.  A second source had the rest.
+    """
 
     def __init__(self, name: str, pipeline: Pipeline) -> None:
-        self.name, self.pipeline, self.index = name, pipeline, pipeline.stage
-        self.lr_scales: dict[str, float] = {}  # of rebuilt blocks, by path
-        self.first_weight = 0.0  # of the first source in this stage's newest rebuild
-        self._fresh: dict[Optimizer, dict[torch.Tensor, Any]] = {}
-        self._undo: dict[Optimizer, list[ExitStack]] = {}  # a subclass's step() nests the hooks
+        self.name = name
+        self.pipeline = pipeline
+        self.index = pipeline.stage
+        self.lr_scales: dict[str, float] = {}
+        self.first_weight = 0.0
+        # Each optimizer's state before the restore, which rebuilt blocks start from again.
+        self._initial_state: dict[Optimizer, dict[torch.Tensor, Any]] = {}
+        # What restores the parameter groups, for each running ``step()`` of an optimizer.  There
+        # can be several, because the hooks run again when a subclass calls ``super().step()``.
+        self._undo: dict[Optimizer, list[ExitStack]] = {}
 
     @staticmethod
     def of(state: TrainingState) -> StageState | None:
@@ -49,25 +65,28 @@ class StageState:
 
     @property
     def layout(self) -> list[int]:
-        """Stages, replicas, and whether the embeddings have a second copy; then 1 if a stage's
-        ranks are consecutive."""
-        ranks, swap = self.pipeline.ranks, self.pipeline.partition.swap
+        """The pipeline's shape, which a restore compares with the saved one.
+
+        It is ``[stages, replicas, swap]``, followed by a 1 if each stage's ranks are consecutive.
+        """
+        ranks = self.pipeline.ranks
+        swap = self.pipeline.partition.swap
         return [ranks.stages, ranks.replicas, int(swap), *[1] * ranks.consecutive]
 
     @property
     def data_place(self) -> tuple[int, int]:
-        """This rank's replica, and their number.  The stages of a replica read the same data."""
+        """This rank's replica and the number of replicas.  A replica's stages share their data."""
         return self.pipeline.replica, self.pipeline.replicas
 
     @property
     def batch_group(self) -> BatchGroup:
-        """The stages of this rank's replica."""
+        """The ranks that work on the same batches as this one: the stages of its replica."""
         ranks = self.pipeline.ranks
         return BatchGroup(ranks.replica, ranks.stages, ranks.replicas if ranks.consecutive else 1)
 
     @property
     def share(self) -> str:
-        """The key of this stage's ranks, which hold its blocks and their optimizer state."""
+        """The share key of this stage's blocks and their optimizer state.  It names its ranks."""
         return key_of(self.pipeline.ranks.of_stage[self.pipeline.stage])
 
     def rank_of(self, stage: int) -> int:
@@ -86,7 +105,8 @@ class StageState:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
         self.pipeline.gradient_norm = float(state["gradient_norm"])
-        self.lr_scales, self.first_weight = dict(state["lr_scales"]), state["first_weight"]
+        self.lr_scales = dict(state["lr_scales"])
+        self.first_weight = state["first_weight"]
 
     def repartition(
         self, state: TrainingState, saved: Sequence[Tree], tensors: Collection[str]
@@ -97,7 +117,11 @@ class StageState:
     # ---- CheckFree
 
     def prepare(self, state: TrainingState, local_ranks: int, warn: Callable[[str], None]) -> None:
-        """Before the restore: refuse a stale optimizer, and state that CheckFree can't rebuild."""
+        """Check the script's set-up, and prepare for a rebuild.  Called before the restore.
+
+        ``local_ranks`` is the number of ranks on this node.  Raises SessionError for an optimizer
+        that was created before ``fully_shard``, and for state that CheckFree could not rebuild.
+        """
         pipeline = self.pipeline
         if not pipeline.recovery.checkfree and not pipeline.sharded:
             return
@@ -113,105 +137,139 @@ class StageState:
             )
         if not pipeline.recovery.checkfree:
             return
+
         for name, parameter in pipeline.block_parameters().items():
             if not parameter.requires_grad or parameter not in trained:
                 raise SessionError(
                     f"CheckFree can't rebuild {name}: it is frozen or in no optimizer, so training "
                     "would never correct the approximation. Use parity"
                 )
-        known = (f"{self.name}/", *(f"{name}/{self.name}/" for name in optimizers), f"{STAGE}/")
+        # A tensor with an owner is held by some ranks only, so it may be lost with a stage.
+        own_prefixes = (
+            f"{self.name}/",
+            *(f"{name}/{self.name}/" for name in optimizers),
+            f"{STAGE}/",
+        )
         foreign = [name for name, optimizer in optimizers.items() if is_zero(optimizer)] + [
             tensor.name
             for tensor in state.layout().tensors
-            if tensor.place.owner and not tensor.name.startswith(known)
+            if tensor.place.owner and not tensor.name.startswith(own_prefixes)
         ]
         if foreign:
             raise SessionError(
                 f"CheckFree can't rebuild {foreign[0]}, which is neither part of the Pipeline nor "
                 "replicated on all ranks: leave it out, or use parity"
             )
+
         ranks = pipeline.ranks
-        together = ranks.replicas % local_ranks if ranks.consecutive else local_ranks > 1
-        if together and (pipeline.replicas == 1 or pipeline.sharded):
+        node_has_two_stages = ranks.replicas % local_ranks if ranks.consecutive else local_ranks > 1
+        # A stage with unsharded replicas can be restored from one of those instead.
+        if node_has_two_stages and (pipeline.replicas == 1 or pipeline.sharded):
             advice = "one stage per node" if ranks.consecutive else "one rank per node"
             warn(
                 "adjacent stages run on one node, and CheckFree can't rebuild them if that node is "
                 f"lost: launch {advice}, or use parity"
             )
+
+        # No shard's key names all ranks of a stage, so a marker tensor tells them to the planner.
         if pipeline.sharded and pipeline.replicas > 1:
-            key, place = (
-                stage_marker(ranks.of_stage[pipeline.stage]),
-                Placement.whole((1,), self.share),
-            )
+            key = stage_marker(ranks.of_stage[pipeline.stage])
+            place = Placement.whole((1,), self.share)
             marker = StateTensor(f"{STAGE}/marker", torch.zeros(1, device="cpu"), key, place)
             state.attach(STAGE, [marker], str(self.layout))
-        self._fresh = {o: dict(kept_by(o)) for o in optimizers.values()}  # Adagrad's is not empty
+        # Some optimizers, such as Adagrad, create their state in the constructor.
+        self._initial_state = {o: dict(kept_by(o)) for o in optimizers.values()}
 
     def rebuild(self, rebuilds: Sequence[StageRebuild]) -> None:
-        """After the restore: rebuild the lost stages.  All ranks go through them in one order."""
+        """Rebuild the lost stages.  Every rank calls this after the restore, with the plan's list.
+
+        Within each replica, a lost stage's sources send their gradient norm and then their blocks'
+        parameters, one at a time.  Other stages do nothing.  The sends block, but all ranks go
+        through the list in the same order, so they can't deadlock.
+        """
         pipeline = self.pipeline
         for rebuild in rebuilds:
             if pipeline.stage == rebuild.stage:
-                self._receive(rebuild.sources)
+                self._rebuild_from(rebuild.sources)
             elif pipeline.stage in rebuild.sources:
-                for tensor in (self._norm(), *self._averaged()):
+                for tensor in (self._norm_tensor(), *self._parameters_to_average()):
                     data = local_part(tensor).contiguous()
                     dist.send(data, group=pipeline.group, group_dst=rebuild.stage)
-        self._fresh = {}
+        self._initial_state = {}
 
-    def _averaged(self) -> list[torch.Tensor]:
-        """The parameters to average; none with ``initial``, which keeps the script's weights."""
+    def _parameters_to_average(self) -> list[torch.Tensor]:
+        """The blocks' parameters; none with ``initial``, which keeps the script's weights."""
         parameters = self.pipeline.block_parameters().values()
         return [] if self.pipeline.recovery.rebuild == "initial" else list(parameters)
 
-    def _norm(self) -> torch.Tensor:
+    def _norm_tensor(self) -> torch.Tensor:
+        """This stage's newest gradient norm, as a tensor that can be sent."""
         norm = float(self.pipeline.gradient_norm)
         return torch.tensor([norm], dtype=torch.float64, device=self.pipeline.device)
 
-    def _receive(self, sources: Sequence[int]) -> None:
-        pipeline, config = self.pipeline, self.pipeline.recovery
+    def _rebuild_from(self, sources: Sequence[int]) -> None:
+        """Rebuild this rank's stage from what the stages ``sources`` send."""
+        pipeline = self.pipeline
+        config = pipeline.recovery
+        blocks = pipeline.partition.blocks[pipeline.stage]
 
-        def from_each(like: torch.Tensor) -> list[torch.Tensor]:
+        def receive_from_each(like: torch.Tensor) -> list[torch.Tensor]:
             received = [like.new_empty(like.shape) for _ in sources]
             for source, tensor in zip(sources, received, strict=True):
                 dist.recv(tensor, group=pipeline.group, group_src=source)
             return received
 
-        weights = neighbour_weights(list(map(float, from_each(self._norm()))), config.norm_power)
-        for parameter in self._averaged():
-            average_into(own := local_part(parameter), from_each(own), weights)
-        for path in pipeline.partition.blocks[pipeline.stage] if config.rebuild == "skip" else ():
-            skip(pipeline.module.get_submodule(path))
+        # 1. Average the sources' parameters, weighted by their gradient norms.
+        norms = list(map(float, receive_from_each(self._norm_tensor())))
+        weights = neighbour_weights(norms, config.norm_power)
+        for parameter in self._parameters_to_average():
+            shard = local_part(parameter)
+            average_into(shard, receive_from_each(shard), weights)
+        if config.rebuild == "skip":
+            for path in blocks:
+                skip(pipeline.module.get_submodule(path))
+
+        # 2. Reset the blocks' optimizer state, which the restore has allocated but not filled.
         for parameter in pipeline.block_parameters().values():
-            for optimizer, fresh in self._fresh.items():
+            for optimizer, initial_state in self._initial_state.items():
                 kept_by(optimizer).pop(parameter, None)
-                if parameter in fresh:
-                    kept_by(optimizer)[parameter] = fresh[parameter]
-        for shared in pipeline.shared:  # replicas on other hardware may round differently
+                if parameter in initial_state:
+                    kept_by(optimizer)[parameter] = initial_state[parameter]
+
+        # 3. Make the stage's replicas equal.  On different hardware they may round differently.
+        for shared in pipeline.shared:
             if key_of(shared.ranks) == self.share:
                 shared.broadcast()
-        self.first_weight, pipeline.gradient_norm = weights[0], 0.0
-        self.lr_scales = dict.fromkeys(pipeline.partition.blocks[pipeline.stage], config.lr_scale)
+
+        # 4. The saved gradient norm was that of the lost weights, and 0 means unknown.
+        self.first_weight = weights[0]
+        pipeline.gradient_norm = 0.0
+        self.lr_scales = dict.fromkeys(blocks, config.lr_scale)
 
     # ---- the learning rate of rebuilt blocks
 
     def before_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
-        """Give rebuilt blocks their higher rate, in groups that exist for this call only.
+        """Give rebuilt blocks their higher learning rate.  Called before each ``step()``.
 
-        A scheduler would overwrite a lasting change, and an embedding in the same group has to get
-        the same update as its copy on the neighbour.
+        Each parameter group is split by factor, until :meth:`after_optimizer`.  A scheduler would
+        overwrite a lasting change.  The whole group can't be scaled either, because an embedding
+        in it has to get the same update as its copy on another stage.
         """
-        stack = self._undo.setdefault(optimizer, [])
-        stack.append(undo := ExitStack())
-        if not self.lr_scales or len(stack) > 1:
+        running_steps = self._undo.setdefault(optimizer, [])
+        undo = ExitStack()
+        running_steps.append(undo)
+        if not self.lr_scales or len(running_steps) > 1:
             return
         block = self.pipeline.module.get_submodule
         scales = {p: s for path, s in self.lr_scales.items() for p in block(path).parameters()}
         for group in list(optimizer.param_groups):
+            if group.get("lr") is None:
+                continue
             by_scale: dict[float, list[torch.Tensor]] = {}
-            for parameter in group["params"] if group.get("lr") is not None else ():
+            for parameter in group["params"]:
                 by_scale.setdefault(scales.get(parameter, 1.0), []).append(parameter)
             parts = [{"params": ps, "lr": group["lr"] * scale} for scale, ps in by_scale.items()]
+            # The first part stays in the script's group, and the others get temporary groups.
             for part in parts[1:]:
                 optimizer.param_groups.append(group | part)
                 undo.callback(optimizer.param_groups.pop)
@@ -220,30 +278,35 @@ class StageState:
                 group.update(parts[0])
 
     def after_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
-        """Restore the script's parameter groups."""
+        """Restore the script's parameter groups.  Called after each ``step()``."""
         self._undo[optimizer].pop().close()
 
 
 def find_stage(
     models: Mapping[str, torch.nn.Module], environment: RankEnvironment, scaler: Any
 ) -> StageState | None:
-    """The stage among a Session's models.  Raises SessionError for what a Pipeline can't do."""
-    found = [StageState(name, m) for name, m in models.items() if isinstance(m, Pipeline)]
+    """Return the state of the Pipeline among a new Session's models; None if there is none.
+
+    Raises SessionError for a combination that a Pipeline does not support.
+    """
+    stages = [StageState(name, m) for name, m in models.items() if isinstance(m, Pipeline)]
     config = environment.context.config if environment.context is not None else None
-    if not found and config is not None and config.recovery.checkfree:
+    if not stages and config is not None and config.recovery.checkfree:
         raise SessionError(
             "CheckFree needs to know the stages: pass Session(model=ftrain.Pipeline(...)), or "
             "leave out the recovery setting"
         )
-    if len(found) > 1:
-        raise SessionError(f"{found[0].name} and {found[1].name} are Pipelines: register only one")
-    if found and scaler is not None and scaler.is_enabled():
+    if len(stages) > 1:
+        raise SessionError(
+            f"{stages[0].name} and {stages[1].name} are Pipelines: register only one"
+        )
+    if stages and scaler is not None and scaler.is_enabled():
         raise SessionError("a GradScaler would skip steps on some stages only: train in bfloat16")
-    if found and config is not None and config.fleet.numbers:
+    if stages and config is not None and config.fleet.numbers:
         raise SessionError(
             "a Pipeline can't train in replica groups: for data parallelism, pass "
             "Pipeline(stages=N) and launch a multiple of N ranks"
         )
-    if found:
-        found[0].pipeline.fix_sharding()
-    return found[0] if found else None
+    if stages:
+        stages[0].pipeline.fix_sharding()
+    return stages[0] if stages else None

@@ -1,4 +1,4 @@
-"""Gives a stage's modules memory and values, one module at a time."""
+"""Allocates a stage's modules, and loads their weights from safetensors files, one at a time."""
 
 from __future__ import annotations
 
@@ -19,18 +19,23 @@ _INDEX = f"{_FILE}.index.json"
 
 
 def materialize(module: nn.Module, device: torch.device, made: dict[Tensor, Tensor]) -> None:
-    """Give the tensors on the meta device uninitialised memory.  ``made`` keeps tied ones tied."""
-    for one in module.modules():
-        kept: Any
-        for kept in (one._parameters, one._buffers):
-            for name, tensor in kept.items():
+    """Replace the module's tensors on the meta device by uninitialised ones on ``device``.
+
+    ``made`` maps each meta tensor to its replacement.  The caller passes the same dict for all
+    modules, so that tied tensors stay tied.
+    """
+    for submodule in module.modules():
+        tensors: Any
+        for tensors in (submodule._parameters, submodule._buffers):
+            for name, tensor in tensors.items():
                 if tensor is None or not tensor.is_meta:
                     continue
                 if tensor not in made:
-                    made[tensor] = empty = torch.empty_like(tensor, device=device)
+                    empty = torch.empty_like(tensor, device=device)
+                    made[tensor] = empty
                     if isinstance(tensor, nn.Parameter):
                         made[tensor] = nn.Parameter(empty, tensor.requires_grad)
-                kept[name] = made[tensor]
+                tensors[name] = made[tensor]
 
 
 class Weights:
@@ -44,20 +49,24 @@ class Weights:
         self, source: str | os.PathLike[str], model: nn.Module, partition: Partition
     ) -> None:
         self._source = os.fspath(source)
+        # The file of each stored tensor, by its key.  A single file has no index.
         if index := self._find(_INDEX):
             self._files: dict[str, str] = self._read(
                 index, lambda: dict(json.loads(index.read_text())["weight_map"])
             )
         else:
-            self._files = dict.fromkeys(self._tensors(_FILE, lambda file: file.keys()), _FILE)
-        prefix = f"{getattr(model, 'base_model_prefix', '')}."  # GPT-2's files leave it out
+            self._files = dict.fromkeys(self._with_file(_FILE, lambda file: file.keys()), _FILE)
+
+        # Find the key of each of the model's tensors.  A tied tensor may be stored under any of its
+        # names, and some files, such as GPT-2's, leave out the base model's prefix.
+        prefix = f"{getattr(model, 'base_model_prefix', '')}."
         names = [
-            n
+            name
             for unit in partition.units
-            for n in model.get_submodule(unit).state_dict(prefix=f"{unit}.")
+            for name in model.get_submodule(unit).state_dict(prefix=f"{unit}.")
         ]
         first = {name: partition.first_name.get(name, name) for name in names}
-        keys: dict[str, str] = {}  # a tied tensor is stored under any of its names
+        keys: dict[str, str] = {}
         for name in names:
             for key in filter(self._files.__contains__, (name, name.removeprefix(prefix))):
                 keys.setdefault(first[name], key)
@@ -74,7 +83,7 @@ class Weights:
         """Fill the parameters and persistent buffers of the module at ``path``."""
         for name, tensor in module.state_dict(prefix=f"{path}.").items():
             key = self._keys[name]
-            stored = self._tensors(self._files[key], lambda file: file.get_tensor(key))  # noqa: B023
+            stored = self._with_file(self._files[key], lambda file: file.get_tensor(key))  # noqa: B023
             if stored.shape != tensor.shape:
                 raise SessionError(
                     f"{name} is {list(tensor.shape)} in the model and {list(stored.shape)} in "
@@ -82,7 +91,9 @@ class Weights:
                 )
             tensor.copy_(stored)
 
-    def _tensors(self, name: str, use: Callable[[Any], Any]) -> Any:
+    def _with_file(self, name: str, use: Callable[[Any], Any]) -> Any:
+        """Open the safetensors file ``name``, and return what ``use`` reads from it."""
+
         def read() -> Any:
             from safetensors import safe_open
 
@@ -97,8 +108,10 @@ class Weights:
         return self._read(path, read)
 
     def _find(self, name: str) -> Path | None:
+        """Return a file's local path, after a download if necessary; None if it does not exist."""
         if Path(self._source).is_dir() or self._source.startswith(("/", ".")):
-            return path if (path := Path(self._source, name)).is_file() else None
+            path = Path(self._source, name)
+            return path if path.is_file() else None
 
         def download() -> Path | None:
             from huggingface_hub import errors, hf_hub_download
@@ -112,6 +125,7 @@ class Weights:
         return found
 
     def _read(self, what: object, read: Callable[[], Any]) -> Any:
+        """Return ``read()``, and turn any error into a SessionError that names ``what``."""
         try:
             return read()
         except Exception as error:  # the libraries' errors have no common base
