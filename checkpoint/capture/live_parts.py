@@ -1,4 +1,4 @@
-"""The bytes of live tensors, for writing a checkpoint without a copy of the state in memory."""
+"""Reads the bytes of live tensors, to write a checkpoint without a copy of the state in memory."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from ftrain.checkpoint.tensors import StateTensor, tensor_view
 
 
 def live_parts(plan: ImagePlan, tensors: Iterable[StateTensor]) -> Iterator[memoryview]:
-    """The bytes of each of the plan's segments, in order.
+    """Yield the bytes of each of the plan's segments in order, for a checkpoint file's writer.
 
-    Contiguous CPU tensors are read in place.  Others are copied to the host one at a time.
+    A segment is the byte range of a tensor that this rank saves.  Contiguous CPU tensors are read
+    in place, and others are copied to the host one at a time.  So the tensors must not change until
+    the caller has finished.
     """
     by_name = {tensor.name: tensor.tensor for tensor in tensors}
     for segment in plan.segments:
