@@ -1,11 +1,16 @@
-"""Proves that a background copy from a GPU holds the bytes of its step boundary.
+"""Proves that a lazy copy from a GPU holds the bytes that the tensors had at the step boundary.
 
-The GPU sums every byte at the boundary, in the training stream and so before anything that the
-script launches. The host sums the copy in the same way. The expected result is stored in the
-snapshot's chunk table, so a rank that completes a dead rank's snapshot checks its own bytes too.
+1. At the boundary, the GPU sums every byte.  It does so in the training stream, and so before
+   anything that the script enqueues (:meth:`BoundaryChecksums.launch`).
+2. The capture thread stores the result in the snapshot's chunk table
+   (:meth:`PendingChecksums.store`).  So a rank that completes a dead rank's snapshot can check its
+   own bytes too.
+3. When a chunk has arrived, the host sums the copy in the same way, and compares
+   (:meth:`BoundaryChecksums.verify`).
 
-The checksum is the column sums of the bytes as a matrix of 64-bit words, followed by the bytes that
-don't fill a row. Integer sums are exact in any order, and need one kernel and one pass.
+A *piece* is the range of one tensor's bytes that lies in one chunk.  Its checksum is the column
+sums of its bytes as a matrix of 64-bit words, followed by the bytes that don't fill a row.  Integer
+sums are exact in any order, and need one kernel and one pass.
 """
 
 from __future__ import annotations
@@ -24,9 +29,11 @@ from ftrain.checkpoint.formats.image_plan import Piece
 from ftrain.checkpoint.weak_tensor import WeakTensor
 from ftrain.comms.errors import FtrainError
 
-_ROW_WORDS = 509  # a prime, so that no tensor's own rows line up with these
+# The row length is a prime, so that the rows of a tensor don't line up with the matrix's rows.
+_ROW_WORDS = 509
 _ROW_BYTES = 8 * _ROW_WORDS
-_ROWS_MIN = 4  # a smaller piece is its own checksum, which saves a kernel
+# A piece with fewer rows serves as its own checksum, which saves a kernel.
+_ROWS_MIN = 4
 
 
 class TensorWrittenError(FtrainError):
@@ -38,36 +45,64 @@ class TensorWrittenError(FtrainError):
 
 
 class SummedPiece:
-    """The checksum of a range of a tensor's bytes, on its device and of a copy on the host."""
+    """Computes the checksum of a range of a tensor's bytes, on its device or from a host copy.
+
+    It refers to the tensor weakly, and so keeps no GPU memory allocated.
+    """
 
     def __init__(self, tensor: torch.Tensor | WeakTensor, start: int, nbytes: int) -> None:
         self.tensor = tensor if isinstance(tensor, WeakTensor) else WeakTensor(tensor)
         self._range = start, nbytes
+
+        # The piece is a head, a matrix and a tail.  The head ends where the address is a multiple
+        # of 8, because only there can bytes be viewed as 64-bit words.
         offset = self.tensor.offset if self.tensor.is_contiguous else 0
-        unaligned = -(offset + start) % 8
-        rows = (nbytes - unaligned) // _ROW_BYTES
-        # The bytes of the matrix, within the piece.
-        self._start, self._stop = (
-            (unaligned, unaligned + rows * _ROW_BYTES) if rows >= _ROWS_MIN else (0, 0)
+        head_bytes = -(offset + start) % 8
+        rows = (nbytes - head_bytes) // _ROW_BYTES
+        # The matrix's byte range within the piece, which is (0, 0) if there is no matrix.
+        has_matrix = rows >= _ROWS_MIN
+        self._matrix_start = head_bytes if has_matrix else 0
+        self._matrix_stop = head_bytes + rows * _ROW_BYTES if has_matrix else 0
+
+        # The size of the checksum: the head, the tail, and one row of sums.
+        self.nbytes = (
+            nbytes
+            - (self._matrix_stop - self._matrix_start)
+            + (_ROW_BYTES if self._matrix_stop else 0)
         )
-        self.nbytes = nbytes - (self._stop - self._start) + (_ROW_BYTES if self._stop else 0)
 
     def launch(self) -> list[torch.Tensor]:
-        """Enqueue the sum. Returns the checksum's parts, to be read next in the same stream."""
-        parts = [data := self.tensor.read(*self._range)]
-        if self._stop:
-            sizes = self._start, self._stop - self._start, self._range[1] - self._stop
+        """Enqueue the sum in the current stream, and return the checksum's parts.
+
+        Some parts are views of the live tensor, so the caller must copy them next in that stream.
+        """
+        data = self.tensor.read(*self._range)
+        parts = [data]
+        if self._matrix_stop:
+            sizes = (
+                self._matrix_start,
+                self._matrix_stop - self._matrix_start,
+                self._range[1] - self._matrix_stop,
+            )
             head, matrix, tail = data.split_with_sizes(sizes)
             sums = matrix.view(torch.int64).view(-1, _ROW_WORDS).sum(0)
+            # Append the head and the tail, unless they are empty.
             parts = [sums.view(torch.uint8), *compress((head, tail), sizes[::2])]
-        return parts if self.tensor.is_contiguous else [torch.cat(parts)]  # frees the copy
+
+        # For a tensor that is not contiguous, ``data`` is in a temporary copy.  Views would keep
+        # that allocated, so the parts are joined here.
+        return parts if self.tensor.is_contiguous else [torch.cat(parts)]
 
     def of_copy(self, copy: memoryview) -> bytes:
-        """The checksum of a copy of the piece."""
-        if not self._stop:
+        """Return the checksum of a copy of the piece in host memory."""
+        if not self._matrix_stop:
             return bytes(copy)
-        matrix = np.frombuffer(copy[self._start : self._stop], np.int64).reshape(-1, _ROW_WORDS)
-        return b"".join((matrix.sum(0).tobytes(), copy[: self._start], copy[self._stop :]))
+        matrix = np.frombuffer(copy[self._matrix_start : self._matrix_stop], np.int64).reshape(
+            -1, _ROW_WORDS
+        )
+        return b"".join(
+            (matrix.sum(0).tobytes(), copy[: self._matrix_start], copy[self._matrix_stop :])
+        )
 
 
 def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
@@ -76,16 +111,24 @@ def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
 
 
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
-    """Enqueue the checksum (at most 16 KB) of a whole dense tensor, equal for equal values."""
-    if tensor.storage_offset() * tensor.element_size() % 8:  # its rows would begin elsewhere
+    """Enqueue and return the checksum of a whole dense tensor.
+
+    It has at most 16 KB, and is equal for tensors with equal bytes.
+    """
+    # An unaligned tensor would have a head, and so other rows than an equal, aligned one.
+    if tensor.storage_offset() * tensor.element_size() % 8:
         tensor = tensor.clone()
     return checksums([SummedPiece(tensor, 0, tensor.nbytes)])
 
 
 class BoundaryChecksums:
-    """The pieces of a snapshot that are checked, each given with its chunk and tensor."""
+    """The pieces of a snapshot that are checked.  The engine builds this once for each layout.
+
+    Each item of ``pieces`` is a chunk's number, a piece in that chunk, and the piece's tensor.
+    """
 
     def __init__(self, pieces: Iterable[tuple[int, Piece, torch.Tensor | WeakTensor]]) -> None:
+        # For each chunk, its pieces and their places in the image.
         self.chunks: dict[int, dict[SummedPiece, Piece]] = {}
         self._by_device: dict[torch.device, list[SummedPiece]] = {}
         for chunk, piece, tensor in pieces:
@@ -94,13 +137,14 @@ class BoundaryChecksums:
             self._by_device.setdefault(tensor.device, []).append(summed)
 
     def launch(self) -> PendingChecksums:
-        """At the boundary: enqueue all sums and their copy to the host, in the current streams."""
+        """Enqueue all sums and their copy to the host, in the training streams at a boundary."""
         copies = [(pieces, copy_to_host(checksums(pieces))) for pieces in self._by_device.values()]
         return PendingChecksums(self.chunks, copies)
 
     def verify(self, writer: ImageWriter, chunk: int) -> None:
-        """Raise TensorWrittenError unless a copied chunk has the checksums that are expected."""
-        if _digest(_of_copies(writer, self.chunks[chunk]).values()) != writer.digest(chunk):
+        """Raise TensorWrittenError unless a copied chunk matches its entry in the chunk table."""
+        actual = _checksums_in_slot(writer, self.chunks[chunk])
+        if _digest(actual.values()) != writer.digest(chunk):
             raise TensorWrittenError(chunk)
 
 
@@ -109,35 +153,47 @@ class PendingChecksums:
     """One boundary's checksums. They may be read once the GPUs have passed that boundary."""
 
     chunks: dict[int, dict[SummedPiece, Piece]]
+    # For each device, its pieces and the host tensor that receives their joined checksums.
     copies: Sequence[tuple[list[SummedPiece], torch.Tensor]]
 
     def store(self, writer: ImageWriter) -> None:
-        """Put the checksums into the chunk table, where each chunk's digest will replace them."""
-        expected = self._by_piece()
+        """Put a digest of each chunk's checksums into its entry of the chunk table.
+
+        The digest of the chunk itself replaces that once the chunk is complete.
+        """
+        expected = self._expected_by_piece()
         for chunk, pieces in self.chunks.items():
             writer.expect(chunk, _digest(expected[piece] for piece in pieces))
 
     def first_changed(self, writer: ImageWriter, chunk: int) -> str:
-        """The name of a tensor whose copy in this chunk differs."""
-        expected, pieces = self._by_piece(), self.chunks[chunk]
-        changed = (
-            one for one, found in _of_copies(writer, pieces).items() if found != expected[one]
-        )
-        return next((pieces[one].segment.name for one in changed), "a tensor")
+        """Return the name of a tensor whose copy in this chunk differs, for the warning."""
+        expected = self._expected_by_piece()
+        pieces = self.chunks[chunk]
+        actual = _checksums_in_slot(writer, pieces)
+        changed = (summed for summed, value in actual.items() if value != expected[summed])
+        return next((pieces[summed].segment.name for summed in changed), "a tensor")
 
-    def _by_piece(self) -> dict[SummedPiece, memoryview]:
-        found = {}
+    def _expected_by_piece(self) -> dict[SummedPiece, memoryview]:
+        """Split the devices' joined checksums into one for each piece."""
+        expected = {}
         for pieces, copy in self.copies:
-            data, at = copy.numpy().data, 0
+            data = copy.numpy().data
+            offset = 0
             for piece in pieces:
-                found[piece] = data[at : at + piece.nbytes]
-                at += piece.nbytes
-        return found
+                expected[piece] = data[offset : offset + piece.nbytes]
+                offset += piece.nbytes
+        return expected
 
 
-def _of_copies(writer: ImageWriter, pieces: dict[SummedPiece, Piece]) -> dict[SummedPiece, bytes]:
+def _checksums_in_slot(
+    writer: ImageWriter, pieces: dict[SummedPiece, Piece]
+) -> dict[SummedPiece, bytes]:
+    """Return the checksum of each piece's copy in the image."""
     data = writer.data
-    return {one: one.of_copy(data[at.offset :][: at.nbytes]) for one, at in pieces.items()}
+    return {
+        summed: summed.of_copy(data[piece.offset :][: piece.nbytes])
+        for summed, piece in pieces.items()
+    }
 
 
 def _digest(checksums: Iterable[bytes | memoryview]) -> bytes:

@@ -1,11 +1,14 @@
-"""The copies that make an image out of tensors, looked up once per plan.
+"""Works out once which bytes of which tensor go where in an image, and then makes those copies.
 
-A capture runs beside the training thread in the same interpreter: each Python operation here is
-time that the training thread can't have.  So what is copied from where is worked out when the plan
-is made, and a capture is one call per piece.
+An *image* is one rank's snapshot, and its *plan* is its layout.  A *piece* is the range of one
+tensor's bytes that lies in one chunk of the image.
 
-What lies on a GPU is copied in the calling thread's current stream there: into page-locked memory
-(see device.py) behind the caller's back, into other memory before the call returns.
+A capture shares the interpreter with the training thread, so each Python operation here takes time
+from training.  Sources and targets are therefore computed with the plan, and a capture makes one
+call for each piece.
+
+A GPU tensor is copied in the calling thread's current stream.  That copy is asynchronous if the
+target is pinned (``checkpoint/device.py``), and otherwise complete when the call returns.
 """
 
 from __future__ import annotations
@@ -24,55 +27,65 @@ from ftrain.checkpoint.pinning import piece_ranges
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of
 from ftrain.checkpoint.weak_tensor import WeakTensor
 
-_SMALL_COPY_BYTES = 128 * 1024  # below this, giving up the GIL costs more than the copy
-_TASK_BYTES_MIN = 4 * 1024 * 1024  # that a thread takes on at a time
+# Below this size, releasing the GIL costs more than the copy.
+_SMALL_COPY_BYTES = 128 * 1024
+# A thread takes on at least this much at a time.
+_TASK_BYTES_MIN = 4 * 1024 * 1024
 
-# The same memmove twice: one gives up the GIL while it copies, the other does not.
-_memmove_free = ctypes.memmove
-_memmove_held = ctypes.PYFUNCTYPE(
+# Two bindings of libc's memmove: the first releases the GIL while it copies, the second keeps it.
+_memmove_without_gil = ctypes.memmove
+_memmove_with_gil = ctypes.PYFUNCTYPE(
     ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 )(ctypes.cast(ctypes.memmove, ctypes.c_void_p).value or 0)
 
 
-_Move = tuple[Callable[[int, int, int], object], int, int, int]  # function, offset, source, bytes
+# One copy in host memory: (memmove function, offset in the image's data, source address, bytes).
+_Move = tuple[Callable[[int, int, int], object], int, int, int]
 
 
 class CopyProgram:
-    """Copies from ``tensors`` to images of ``plan``.
+    """The list of copies from ``tensors`` into any image with the layout ``plan``.
 
-    The addresses are those of now: whoever moves a tensor's memory needs another program.  It keeps
-    the memory alive only as far as ``tensors`` do, so a copy may raise TensorGoneError.
+    It stores the tensors' present addresses, so a tensor that moves needs a new program.  It keeps
+    their memory alive only as far as ``tensors`` do, so a copy may raise TensorGoneError.
 
-    ``guarded``: the script may write to an optimizer's tensors at any time. Those in host memory
-    then count as :attr:`Changes.ANYTIME`, because watching them costs about as much as copying
-    them. Those on a GPU are listed in :attr:`checked`, with their chunks.
+    ``guarded`` means that the script may write to an optimizer's tensors at any time.  Those in
+    host memory then count as :attr:`Changes.ANYTIME`, because watching them costs about as much as
+    copying them.  Those on a GPU are listed in :attr:`checked`.
     """
 
     def __init__(
         self, plan: ImagePlan, tensors: Iterable[StateTensor], *, guarded: bool = False
     ) -> None:
         self.guarded = guarded
+        # The chunk, piece and tensor of each lazy GPU copy that needs a checksum.
         self.checked: list[tuple[int, Piece, WeakTensor]] = []
         self._tensors = {tensor.name: tensor for tensor in tensors}
         self.gpus = gpus_of(self._tensors.values())
         self._storages = storages_of(self._tensors.values())
+
+        # The copies, by chunk and kind of tensor.  Contiguous host tensors need only a memmove.
+        # Irregular ones are not contiguous, or are on a device that is neither CPU nor CUDA.
         self._moves: dict[tuple[int, Changes], list[_Move]] = {}
-        self._others: dict[tuple[int, Changes], list[Piece]] = {}
+        self._irregular: dict[tuple[int, Changes], list[Piece]] = {}
         self._from_gpus: dict[tuple[int, Changes], list[tuple[Piece, WeakTensor]]] = {}
+
         self._data_offset = plan.layout.data_offset
+        # The tasks and the thread count of ``copy_all``, by number of chunks and kinds of tensors.
         self._tasks: dict[tuple[int, frozenset[Changes]], tuple[list[list[_Move]], int]] = {}
+
         for chunk in range(plan.layout.chunks):
             for piece in plan.pieces(chunk):
                 self._add(chunk, piece)
 
     def hold(self) -> list[object]:
-        """The tensors' GPU memory stays allocated for as long as the result is kept."""
+        """Return strong references that keep the tensors' GPU memory allocated."""
         return [storage() for storage in self._storages]
 
     def has(self, kinds: Collection[Changes]) -> bool:
         """Whether there is anything of these kinds to copy."""
         return self.has_on_gpu(kinds) or any(
-            kind in kinds for _, kind in (*self._moves, *self._others)
+            kind in kinds for _, kind in (*self._moves, *self._irregular)
         )
 
     def has_on_gpu(self, kinds: Collection[Changes]) -> bool:
@@ -80,18 +93,20 @@ class CopyProgram:
         return any(kind in kinds for _, kind in self._from_gpus)
 
     def copy_all(self, writer: ImageWriter, kinds: Collection[Changes], workers: Workers) -> None:
-        """:meth:`copy` for all chunks.  ``workers`` share the contiguous host tensors."""
-        key = writer.chunks, frozenset(kinds)
-        if self._from_gpus or self._others:
+        """Do :meth:`copy` for all chunks.  ``workers`` share the contiguous host tensors."""
+        cache_key = writer.chunks, frozenset(kinds)
+        if self._from_gpus or self._irregular:
             for chunk in range(writer.chunks):
                 self.copy(writer, chunk, kinds, contiguous=False)
-        if key not in self._tasks:
-            places = [(chunk, kind) for kind in kinds for chunk in range(writer.chunks)]
-            moves = [move for place in places for move in self._moves.get(place, ())]
+
+        if cache_key not in self._tasks:
+            keys = [(chunk, kind) for kind in kinds for chunk in range(writer.chunks)]
+            moves = [move for key in keys for move in self._moves.get(key, ())]
             nbytes = sum(move[3] for move in moves)
             threads = workers.threads_for(nbytes)
-            self._tasks[key] = _tasks_of(moves, -(-nbytes // threads)), threads
-        tasks, threads = self._tasks[key]
+            bytes_per_thread = -(-nbytes // threads)
+            self._tasks[cache_key] = _group_into_tasks(moves, bytes_per_thread), threads
+        tasks, threads = self._tasks[cache_key]
         if not tasks:
             return
         base = ctypes.addressof(ctypes.c_char.from_buffer(writer.data))
@@ -105,9 +120,9 @@ class CopyProgram:
     def copy(
         self, writer: ImageWriter, chunk: int, kinds: Iterable[Changes], *, contiguous: bool = True
     ) -> None:
-        """Copy what lies in ``chunk`` and is of these kinds; from GPUs: launch the copies.
+        """Copy the pieces of these ``kinds`` that lie in ``chunk``.  GPU copies are only enqueued.
 
-        Without ``contiguous``, the host's contiguous tensors are left out.
+        ``contiguous=False`` leaves out the contiguous host tensors.
         """
         data = writer.data
         base = ctypes.addressof(ctypes.c_char.from_buffer(data))
@@ -118,75 +133,89 @@ class CopyProgram:
                 )
                 part = tensor.read(piece.start, piece.nbytes, in_background=True)
                 target.copy_(part, non_blocking=True)
-            for move, offset, source, nbytes in (
-                self._moves.get((chunk, kind), ()) if contiguous else ()
-            ):
+
+            moves = self._moves.get((chunk, kind), ()) if contiguous else ()
+            for move, offset, source, nbytes in moves:
                 move(base + offset, source, nbytes)
-            for piece in self._others.get((chunk, kind), ()):
-                self._copy_piece(piece, base)
+
+            for piece in self._irregular.get((chunk, kind), ()):
+                self._copy_irregular(piece, base)
 
     def _add(self, chunk: int, piece: Piece) -> None:
-        found = self._tensors[piece.segment.name]
-        place = chunk, found.changes
-        guarded = self.guarded and found.changes is Changes.IN_STEP
-        if found.counter.is_cuda:  # one that is not contiguous is rearranged there for each copy
-            weak = found.weak
+        """Record how to copy ``piece``, according to its tensor's device and memory layout."""
+        state_tensor = self._tensors[piece.segment.name]
+        key = chunk, state_tensor.changes
+        guarded = self.guarded and state_tensor.changes is Changes.IN_STEP
+
+        # A GPU tensor that is not contiguous is rearranged on the GPU for each copy.
+        if state_tensor.counter.is_cuda:
+            weak = state_tensor.weak
             if guarded:
                 self.checked.append((chunk, piece, weak))
-            first = self._data_offset + piece.offset
-            for start, stop in piece_ranges(first, first + piece.nbytes):  # as they are pinned
-                skipped = start - first
-                one = replace(
+            # The slot is pinned in separate ranges, so split the copy at their borders.
+            slot_offset = self._data_offset + piece.offset
+            for start, stop in piece_ranges(
+                slot_offset, slot_offset + piece.nbytes
+            ):  # as they are pinned
+                skipped = start - slot_offset
+                sub_piece = replace(
                     piece,
                     offset=piece.offset + skipped,
                     start=piece.start + skipped,
                     nbytes=stop - start,
                 )
-                self._from_gpus.setdefault(place, []).append((one, weak))
+                self._from_gpus.setdefault(key, []).append((sub_piece, weak))
             return
-        tensor, place = found.tensor, (chunk, Changes.ANYTIME) if guarded else place
-        if not tensor.is_contiguous() or not tensor.is_cpu:
-            self._others.setdefault(place, []).append(piece)
-            return
-        move = _memmove_held if piece.nbytes < _SMALL_COPY_BYTES else _memmove_free
-        source = tensor.data_ptr() + piece.start
-        self._moves.setdefault(place, []).append((move, piece.offset, source, piece.nbytes))
 
-    def _copy_piece(self, piece: Piece, base: int) -> None:
-        """A piece of a tensor that does not lie in memory as in the image."""
+        tensor = state_tensor.tensor
+        if guarded:
+            key = chunk, Changes.ANYTIME
+        if not tensor.is_contiguous() or not tensor.is_cpu:
+            self._irregular.setdefault(key, []).append(piece)
+            return
+        move = _memmove_with_gil if piece.nbytes < _SMALL_COPY_BYTES else _memmove_without_gil
+        source = tensor.data_ptr() + piece.start
+        self._moves.setdefault(key, []).append((move, piece.offset, source, piece.nbytes))
+
+    def _copy_irregular(self, piece: Piece, base: int) -> None:
+        """Copy a piece through a contiguous host copy.  ``base`` is the image data's address."""
         tensor = self._tensors[piece.segment.name].tensor
         part = bytes_of(tensor)[piece.start : piece.start + piece.nbytes].cpu()
-        _memmove_free(base + piece.offset, part.data_ptr(), piece.nbytes)
+        _memmove_without_gil(base + piece.offset, part.data_ptr(), piece.nbytes)
 
 
-def _tasks_of(moves: Iterable[_Move], bytes_max: int) -> list[list[_Move]]:
+def _group_into_tasks(moves: Iterable[_Move], bytes_max: int) -> list[list[_Move]]:
     """Group ``moves`` into tasks, the largest first, so that threads end at about the same time.
 
-    A tensor's pieces are joined again, up to ``bytes_max``: libc bypasses the caches only for a
-    very large copy, which is faster.
+    Adjacent moves, such as the pieces of one tensor, are first joined up to ``bytes_max``.  That is
+    faster, because libc bypasses the CPU's caches only for a very large copy.
     """
     joined: list[_Move] = []
     for move, offset, source, nbytes in moves:
         if joined:
             _, last_offset, last_source, size = joined[-1]
-            follows = (last_offset + size, last_source + size) == (offset, source)
-            if follows and size + nbytes <= bytes_max:
+            is_adjacent = (last_offset + size, last_source + size) == (offset, source)
+            if is_adjacent and size + nbytes <= bytes_max:
                 size += nbytes
-                move = _memmove_held if size < _SMALL_COPY_BYTES else _memmove_free
+                move = _memmove_with_gil if size < _SMALL_COPY_BYTES else _memmove_without_gil
                 joined[-1] = move, last_offset, last_source, size
                 continue
         joined.append((move, offset, source, nbytes))
+
     tasks: list[list[_Move]] = []
-    size = _TASK_BYTES_MIN
-    for one in sorted(joined, key=lambda one: -one[3]):
-        if size >= _TASK_BYTES_MIN:
+    task_bytes = _TASK_BYTES_MIN  # so that the first move opens a task
+    for joined_move in sorted(joined, key=lambda candidate: -candidate[3]):
+        if task_bytes >= _TASK_BYTES_MIN:
             tasks.append([])
-            size = 0
-        tasks[-1].append(one)
-        size += one[3]
+            task_bytes = 0
+        tasks[-1].append(joined_move)
+        task_bytes += joined_move[3]
     return tasks
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """A tensor's elements as they follow each other in an image; in place, if it is contiguous."""
+    """Return a tensor's bytes in row-major order, as a flat uint8 tensor on the same device.
+
+    The result is a view if the tensor is contiguous, and otherwise a copy.
+    """
     return tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)

@@ -1,4 +1,8 @@
-"""Finds NaN and infinities that training has added, in snapshots or in live tensors."""
+"""Finds NaNs and infinities that training has introduced, in snapshots or in live tensors.
+
+The capture engine scans each chunk before it marks the chunk complete.  A bad state is therefore
+never sealed, and can't replace the last good snapshot.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +21,17 @@ from ftrain.comms.errors import FtrainError
 
 @dataclass(frozen=True, slots=True)
 class BadTensor:
-    """A tensor with a kind of value that it did not have when training started."""
+    """The name of a tensor, and the worst kind of value in it."""
 
     name: str
-    worst: Worst
+    worst: Worst  # ordered: finite, infinite, NaN
 
     def __str__(self) -> str:
         return f"{self.name} has {'NaN' if self.worst is Worst.NAN else 'infinite'} values"
 
 
 class NonFiniteError(FtrainError):
-    """A snapshot must not be sealed."""
+    """A snapshot has new NaNs or infinities, and must not be sealed."""
 
     def __init__(self, tensor: BadTensor) -> None:
         super().__init__(str(tensor))
@@ -35,45 +39,59 @@ class NonFiniteError(FtrainError):
 
 
 class FiniteCheck:
-    """Compares tensors with a baseline: the ``tensors`` with which a process starts training.
+    """Compares tensors with a baseline: the ``tensors`` with which this process starts training.
 
-    Infinities are normal in a tensor that had some then, such as a mask, and in the optimizer
-    state of such a parameter.  The constructor and :meth:`first_bad` wait for the GPU.
+    Infinities are normal in a tensor that had some at the start, such as a mask, and in the
+    optimizer state of such a parameter.  A tensor that began with NaN is never reported.
+
+    The constructor and :meth:`first_bad` read live tensors, and wait for the GPU.  :meth:`scan`
+    reads a copy, in the threads that hash a snapshot.
     """
 
     def __init__(self, tensors: Sequence[StateTensor]) -> None:
-        self.baseline = {found.name: found.worst for found in _not_finite(tensors)}
-        self.alarm: tuple[int, BadTensor] | None = None  # with the step of the refused snapshot
-        self._runs: tuple[ImagePlan | None, dict[int, list[list[Piece]]]] = None, {}
+        # The worst kind of value in each tensor that was not finite at the start.
+        self.baseline = {bad.name: bad.worst for bad in _not_finite(tensors)}
+        # The step and the culprit of a snapshot that failed the check.  The capture engine sets
+        # this, and the training thread reads it.
+        self.alarm: tuple[int, BadTensor] | None = None
+        # A plan and its runs by chunk, in one tuple because several threads scan at once.
+        self._cached_runs: tuple[ImagePlan | None, dict[int, list[list[Piece]]]] = None, {}
 
     def first_bad(self, tensors: Sequence[StateTensor]) -> BadTensor | None:
-        """The first of these live tensors that is worse than its baseline."""
-        return next(filter(self._is_new, _not_finite(tensors)), None)
+        """Return the first of these live tensors that is worse than its baseline, or None."""
+        return next(filter(self._is_worse_than_baseline, _not_finite(tensors)), None)
 
     def scan(self, writer: ImageWriter, chunk: int) -> None:
         """Raise NonFiniteError if a copied chunk has a tensor that is worse than its baseline.
 
-        Neighbours of one type are scanned together, because every call gives up the GIL.
+        Adjacent tensors of one dtype are scanned together, because every scan releases the GIL.
         """
         data = writer.data
         for run in self._runs_of(writer.plan, chunk):
             dtype = run[0].segment.dtype
             if not worst_in(data[run[0].offset : run[-1].offset + run[-1].nbytes], dtype):
                 continue
-            for piece in run:  # it may have been the padding between them
+            # Look at each tensor, since the bad value may be allowed or lie in the padding between
+            # two.
+            for piece in run:
                 worst = worst_in(data[piece.offset :][: piece.nbytes], dtype)
-                if self._is_new(found := BadTensor(piece.segment.name, worst)):
-                    raise NonFiniteError(found)
+                suspect = BadTensor(piece.segment.name, worst)
+                if self._is_worse_than_baseline(suspect):
+                    raise NonFiniteError(suspect)
 
-    def _is_new(self, found: BadTensor) -> bool:
-        # Optimizer state is named optimizer/parameter/key.
-        allowed = (w for name, w in self.baseline.items() if f"/{name}/" in f"/{found.name}/")
-        return found.worst > max(allowed, default=Worst.FINITE)
+    def _is_worse_than_baseline(self, suspect: BadTensor) -> bool:
+        # Optimizer state is named optimizer/parameter/key, so it matches its parameter's entry.
+        allowed = (
+            worst for name, worst in self.baseline.items() if f"/{name}/" in f"/{suspect.name}/"
+        )
+        return suspect.worst > max(allowed, default=Worst.FINITE)
 
     def _runs_of(self, plan: ImagePlan, chunk: int) -> list[list[Piece]]:
-        known, runs = self._runs
-        if known is not plan:
-            self._runs = _, runs = plan, {}
+        """Return the chunk's *runs*: lists of adjacent pieces with one floating-point dtype."""
+        cached_plan, runs = self._cached_runs
+        if cached_plan is not plan:
+            runs = {}
+            self._cached_runs = plan, runs
         if chunk not in runs:
             by_type = groupby(plan.pieces(chunk), lambda piece: piece.segment.dtype)
             runs[chunk] = [list(run) for dtype, run in by_type if is_float(dtype)]
@@ -81,17 +99,22 @@ class FiniteCheck:
 
 
 def _not_finite(tensors: Iterable[StateTensor]) -> list[BadTensor]:
+    """Return an entry for each of these live tensors that has a NaN or an infinity."""
     worst: dict[str, Worst] = {}
     extremes: dict[torch.device, dict[str, torch.Tensor]] = {}
-    for one in tensors:
-        tensor = one.tensor.detach()
-        if not is_float(one.dtype) or not tensor.numel() or tensor.is_meta:
+    for state_tensor in tensors:
+        tensor = state_tensor.tensor.detach()
+        if not is_float(state_tensor.dtype) or not tensor.numel() or tensor.is_meta:
             continue
         if tensor.is_cpu or tensor.is_complex() or tensor.element_size() == 1:
-            worst[one.name] = worst_in(tensor_view(tensor), one.dtype)
+            worst[state_tensor.name] = worst_in(tensor_view(tensor), state_tensor.dtype)
         else:
-            worst[one.name] = Worst.FINITE
-            extremes.setdefault(tensor.device, {})[one.name] = torch.stack(tensor.aminmax())
+            worst[state_tensor.name] = Worst.FINITE
+            extremes.setdefault(tensor.device, {})[state_tensor.name] = torch.stack(
+                tensor.aminmax()
+            )
+
+    # A tensor's minimum and maximum show any NaN or infinity.  Fetch all of a device's at once.
     for by_name in extremes.values():
         pairs = torch.stack(list(by_name.values())).cpu().double()
         for name, pair in zip(by_name, pairs, strict=True):

@@ -1,8 +1,8 @@
-"""Copies from GPUs beside the training: in streams of their own, hashed as they land.
+"""Runs the lazy copies from GPUs in CUDA streams of their own, beside the training stream.
 
-The copies of a version are launched all at once, behind the kernels that made it.  A training
-thread that is about to change the tensors waits only until they are launched: the GPU itself holds
-its kernels back until the copies are done, and nobody waits for the hashes.
+The capture thread enqueues all copies of a snapshot at once, after the kernels that produced the
+state.  Before the optimizer's step, the training thread waits only until the copies are enqueued.
+Its stream then waits for them on the GPU, and neither waits for the hashing.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from ftrain.checkpoint.capture.workers import Workers
 from ftrain.checkpoint.device import StreamEvents, on_stream, own_stream, use_in_thread
 from ftrain.checkpoint.formats.image import ImageWriter
 
-_MARKED_BYTES = 64 * 1024 * 1024  # copied between two events, about a millisecond
+# An event is recorded after this many bytes of copies, which take about a millisecond.
+_MARKED_BYTES = 64 * 1024 * 1024
 
 
 class GpuStreams:
-    """A stream on each of some GPUs."""
+    """One copy stream on each of a rank's GPUs.  A ``ChunkCopier`` owns it."""
 
     def __init__(self, gpus: Sequence[torch.device]) -> None:
         self.gpus = tuple(gpus)
@@ -28,7 +29,7 @@ class GpuStreams:
 
     @contextmanager
     def behind(self, ready: StreamEvents) -> Iterator[None]:
-        """The calling thread's current streams are these, and wait for ``ready``."""
+        """Make the copy streams current in this thread, and make them wait for ``ready``."""
         with ExitStack() as stack:
             for stream in self._streams:
                 stack.enter_context(on_stream(stream))
@@ -38,19 +39,23 @@ class GpuStreams:
     def launch(
         self, ready: StreamEvents, writer: ImageWriter, copy: Callable[[int], None]
     ) -> list[StreamEvents]:
-        """Launch the copies of all chunks (``copy`` does so for one); returns for each chunk when
-        it has landed.  What ``copy`` copies by itself is there on return."""
-        landed: list[StreamEvents] = []
-        launched = 0
+        """Call ``copy`` for each chunk of the image, in the copy streams and after ``ready``.
+
+        Returns, for each chunk, the events that signal its arrival in the slot.  Whatever ``copy``
+        copies from host memory is already there on return.
+        """
+        arrivals: list[StreamEvents] = []
+        bytes_since_event = 0
         with self.behind(ready):
             for chunk in range(writer.chunks):
                 copy(chunk)
                 start, stop = writer.chunk_range(chunk)
-                launched += stop - start
-                if launched >= _MARKED_BYTES or chunk == writer.chunks - 1:
-                    landed += [StreamEvents(self.gpus)] * (chunk + 1 - len(landed))
-                    launched = 0
-        return landed
+                bytes_since_event += stop - start
+                if bytes_since_event >= _MARKED_BYTES or chunk == writer.chunks - 1:
+                    # All chunks since the previous event share this one.
+                    arrivals += [StreamEvents(self.gpus)] * (chunk + 1 - len(arrivals))
+                    bytes_since_event = 0
+        return arrivals
 
     def finish(
         self,
@@ -59,7 +64,10 @@ class GpuStreams:
         workers: Workers,
         threads: int,
     ) -> None:
-        """Call ``finish_chunk`` for each chunk when it has landed; see :meth:`Workers.run`."""
+        """Call ``finish_chunk`` for each chunk once it has arrived, in up to ``threads`` threads.
+
+        ``landed`` is the result of :meth:`launch`.  Raises as :meth:`Workers.run` does.
+        """
 
         def work(chunk: int) -> None:
             use_in_thread(self.gpus[0])
@@ -69,7 +77,7 @@ class GpuStreams:
         workers.run(len(landed), work, threads)
 
     def synchronize(self) -> None:
-        """Return when no copy is under way."""
+        """Wait until no copy is running."""
         for stream in self._streams:
             stream.synchronize()
 
@@ -79,7 +87,7 @@ class GpuStreams:
 
 
 def streams_on(gpus: Sequence[torch.device], before: GpuStreams | None) -> GpuStreams:
-    """Reuse ``before`` if its streams are on these GPUs; else close it and create new ones."""
+    """Return ``before`` if its streams are on these GPUs; else close it and create new ones."""
     if before is not None and before.gpus == tuple(gpus):
         return before
     if before is not None:

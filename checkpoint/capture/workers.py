@@ -1,4 +1,4 @@
-"""Threads that share the copying or hashing of a large snapshot."""
+"""A small thread pool that shares the copying or hashing of a large snapshot."""
 
 from __future__ import annotations
 
@@ -10,81 +10,101 @@ from queue import SimpleQueue
 
 from ftrain.comms.host.process import let_others_run_on
 
-_THREADS_MAX = 8  # more add little: memory bandwidth is the limit
-_THREAD_BYTES_MIN = 16 * 1024 * 1024  # less is not worth waking a thread
+# More threads add little, because memory bandwidth is the limit.
+_THREADS_MAX = 8
+# Less work than this is not worth waking a thread.
+_THREAD_BYTES_MIN = 16 * 1024 * 1024
 
 
 def cores_of_rank(local_ranks: int) -> int:
-    """This rank's share of the launcher's cores, and at most those that it is bound to."""
-    own = launchers = os.sched_getaffinity(0)
+    """Return how many cores this rank may use.
+
+    That is an equal share of the parent process's cores, but no more than this process is bound to.
+    """
+    own_cores = os.sched_getaffinity(0)
+    launcher_cores = own_cores
     with suppress(OSError):
-        launchers = own | os.sched_getaffinity(os.getppid())
-    return min(len(own), -(-len(launchers) // local_ranks))
+        launcher_cores = own_cores | os.sched_getaffinity(os.getppid())
+    return min(len(own_cores), -(-len(launcher_cores) // local_ranks))
 
 
 class _Batch:
-    """Numbered tasks, which threads take in order until one fails."""
+    """The tasks of one :meth:`Workers.run`, which threads take in order until an error."""
 
     def __init__(self, count: int, task: Callable[[int], None]) -> None:
-        self.errors: dict[int, BaseException] = {}
-        self._task: Callable[[int], None] | None = task
+        self.errors: dict[int, BaseException] = {}  # by the number of the task
+        self._task: Callable[[int], None] | None = task  # None once the batch has ended
         self._numbers = iter(range(count))
-        self._running = 0
-        self._changed = threading.Condition()
+        self._running_helpers = 0
+        self._condition = threading.Condition()
 
     def work(self, *, helper: bool) -> None:
+        """Run tasks until none is left.  ``helper`` is False in the thread that made the batch."""
         while True:
-            with self._changed:
-                task, number = self._task, next(self._numbers, None)
+            with self._condition:
+                task = self._task
+                number = next(self._numbers, None)
                 if task is None or number is None or self.errors:
                     return
-                self._running += helper
+                self._running_helpers += helper
             try:
                 task(number)
-            except BaseException as error:  # whatever it was: Workers.run raises it
+            except BaseException as error:  # Workers.run raises it in the calling thread
                 self.errors[number] = error
+
+            # Drop the task before ``end`` can return, because it keeps a slot mapped.
             del task
-            with self._changed:
-                self._running -= helper
-                self._changed.notify()
+            with self._condition:
+                self._running_helpers -= helper
+                self._condition.notify()
 
     def end(self) -> None:
-        """Wait for the tasks that have begun, but not for a thread that has not woken up yet."""
-        with self._changed:
-            self._task = None  # it keeps a slot mapped
-            self._changed.wait_for(lambda: not self._running)
+        """Wait for the tasks that have begun, but not for a helper that has not woken up yet."""
+        with self._condition:
+            self._task = None  # the task refers to a slot, and would keep it mapped
+            self._condition.wait_for(lambda: not self._running_helpers)
 
 
 class Workers:
-    """The calling thread and helper threads, ``cores`` in all.  Helpers start on first use.
+    """Runs tasks in the calling thread and in helper threads, ``cores`` threads at most.
 
-    The standard library's pools take no work once the script has ended, and make an exit wait for
+    A ``ChunkCopier`` owns one.  The helpers start on first use.  The standard library's pools don't
+    fit here: they take no work once the script has ended, and they make the process's exit wait for
     a GPU that hangs.
     """
 
     def __init__(self, cores: int) -> None:
         self._cores = cores
-        self._batches: SimpleQueue[_Batch | None] = SimpleQueue()
+        self._batches: SimpleQueue[_Batch | None] = SimpleQueue()  # None ends a helper
         self._helpers: list[threading.Thread] = []
 
     def threads_for(self, nbytes: int, *, beside_training: bool = False) -> int:
-        """How many threads should process ``nbytes``; ``beside_training`` leaves it a core."""
+        """Return how many threads should process ``nbytes``.
+
+        ``beside_training`` leaves one core to the training thread.
+        """
         cores = self._cores - beside_training
         return max(1, min(cores, _THREADS_MAX, nbytes // _THREAD_BYTES_MIN))
 
     def run(self, count: int, task: Callable[[int], None], threads: int) -> None:
-        """Call ``task`` for ``range(count)``.  Raises the error of the lowest number that failed,
-        once no call is running."""
+        """Call ``task`` with each number in ``range(count)``, in up to ``threads`` threads.
+
+        No call is running when this returns or raises.  After a failure no further call begins, and
+        the error of the lowest number that failed is raised.
+        """
         helpers = min(threads, count) - 1
         if helpers < 1:
             for number in range(count):
                 task(number)
             return
-        with suppress(RuntimeError):  # no thread can be started: the others do its work
+
+        # If a thread can't be started, the existing ones do its work.
+        with suppress(RuntimeError):
             while len(self._helpers) < helpers:
-                thread = threading.Thread(target=self._help, name="ftrain-copy", daemon=True)
+                thread = threading.Thread(target=self._run_helper, name="ftrain-copy", daemon=True)
                 thread.start()
                 self._helpers.append(thread)
+
         batch = _Batch(count, task)
         try:
             for _ in self._helpers[:helpers]:
@@ -92,6 +112,7 @@ class Workers:
             batch.work(helper=False)
         finally:
             batch.end()
+
         if batch.errors:
             try:
                 raise batch.errors[min(batch.errors)]
@@ -99,13 +120,13 @@ class Workers:
                 batch.errors.clear()  # their tracebacks keep the slot mapped
 
     def close(self) -> None:
-        """End the helpers."""
+        """End the helper threads, and wait for them."""
         for _ in self._helpers:
             self._batches.put(None)
         while self._helpers:
             self._helpers.pop().join()
 
-    def _help(self) -> None:
+    def _run_helper(self) -> None:
         let_others_run_on()
         while (batch := self._batches.get()) is not None:
             batch.work(helper=True)

@@ -1,7 +1,10 @@
 """Asks the kernel whether this process has written to a range of its memory.
 
-It uses userfaultfd's asynchronous write protection (Linux 6.7): the first write to a page clears a
-bit in the page table and continues, and PAGEMAP_SCAN reads those bits. No thread handles faults.
+``change_detector.py`` uses this to avoid hashing frozen tensors that nothing has written to.
+
+It relies on userfaultfd's asynchronous write protection (Linux 6.7).  The first write to a
+protected page clears a bit in the page table and continues, and the ioctl PAGEMAP_SCAN reads those
+bits.  No thread has to handle faults.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-_SYSCALL = {"x86_64": 323, "aarch64": 282}  # userfaultfd
+# These constants are from the kernel's headers linux/userfaultfd.h and linux/fs.h.
+_SYSCALL = {"x86_64": 323, "aarch64": 282}  # the number of the system call userfaultfd
 _USER_MODE_ONLY = 1  # needs no privileges
 _API = 0xAA
 _FEATURES = 1 << 13 | 1 << 15  # WP_UNPOPULATED, WP_ASYNC
@@ -28,42 +32,51 @@ _PAGEMAP_SCAN = 0xC0606610
 _SCAN_CHECK_WPASYNC = 2  # fail for memory that is not registered, such as a new mapping
 _PAGE_IS_WRITTEN = 2
 
-# Keeps the GIL: to get it back may take longer than a scan does.
+# Unlike fcntl.ioctl, this keeps the GIL: getting it back may take longer than a scan.
 _ioctl = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p)(
     ("ioctl", ctypes.pythonapi)
 )
 
 
 class TrackedPages:
-    """Whole pages that a :class:`WriteTracker` has registered."""
+    """A range of whole pages, from address ``start`` to ``stop``, that a tracker has registered."""
 
     def __init__(self, faults_fd: int, pagemap_fd: int, start: int, stop: int) -> None:
-        self.start, self.stop = start, stop
-        self._faults_fd, self._pagemap_fd = faults_fd, pagemap_fd
-        self._found = (ctypes.c_uint64 * 3)()  # room for one result
-        self._scan = (ctypes.c_uint64 * 12)(  # struct pm_scan_arg
-            *(96, _SCAN_CHECK_WPASYNC, start, stop, 0, ctypes.addressof(self._found), 1, 1),
+        self.start = start
+        self.stop = stop
+        self._faults_fd = faults_fd
+        self._pagemap_fd = pagemap_fd
+        self._scan_result = (ctypes.c_uint64 * 3)()  # one struct page_region
+        # A struct pm_scan_arg that asks for the first written page.  Its fields are:
+        #   size, flags, start, end, walk_end, vec, vec_len, max_pages,
+        #   category_inverted, category_mask, category_anyof_mask, return_mask
+        self._scan_request = (ctypes.c_uint64 * 12)(
+            *(96, _SCAN_CHECK_WPASYNC, start, stop, 0, ctypes.addressof(self._scan_result), 1, 1),
             *(0, _PAGE_IS_WRITTEN, 0, _PAGE_IS_WRITTEN),
         )
 
     def reset(self) -> None:
-        """Forget the writes so far. If that fails, the pages stay written."""
+        """Forget the writes so far.  If that fails, the pages still count as written."""
         request = struct.pack("3Q", self.start, self.stop - self.start, _WRITEPROTECT_MODE_WP)
         with suppress(OSError):
             fcntl.ioctl(self._faults_fd, _UFFDIO_WRITEPROTECT, request)
 
     def written(self) -> bool:
-        """False only if the kernel confirms that there was no write since :meth:`reset`."""
-        return bool(_ioctl(self._pagemap_fd, _PAGEMAP_SCAN, self._scan))
+        """Whether a page may have been written since :meth:`reset`.  An error counts as a write."""
+        # The call returns the number of regions found, or -1 for an error.
+        return bool(_ioctl(self._pagemap_fd, _PAGEMAP_SCAN, self._scan_request))
 
 
 class WriteTracker:
-    """Tracks writes to private memory. Raises OSError where the kernel can't, or may not."""
+    """Tracks writes to this process's private memory.  A ``ChangeDetector`` owns one.
+
+    The constructor raises OSError if the kernel lacks the feature, or a sandbox forbids it.
+    """
 
     def __init__(self) -> None:
-        number = _SYSCALL.get(os.uname().machine)
+        syscall_number = _SYSCALL.get(os.uname().machine)
         flags = os.O_CLOEXEC | _USER_MODE_ONLY
-        self._faults_fd = ctypes.CDLL(None).syscall(number, flags) if number else -1
+        self._faults_fd = ctypes.CDLL(None).syscall(syscall_number, flags) if syscall_number else -1
         self._pagemap_fd = -1
         self._tracked: list[TrackedPages] = []
         if self._faults_fd < 0:
@@ -71,18 +84,20 @@ class WriteTracker:
         try:
             fcntl.ioctl(self._faults_fd, _UFFDIO_API, struct.pack("3Q", _API, _FEATURES, 0))
             self._pagemap_fd = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
-            self._shared = _shared_mappings()
+            self._shared_ranges = _shared_mappings()
             self._check_kernel()
         except OSError:
             self.close()
             raise
 
     def track(self, address: int, nbytes: int) -> TrackedPages | None:
-        """Start to track the whole pages within a range; None if that is not possible."""
+        """Start to track the whole pages within a range.  Returns None if that is not possible."""
         start = -(-address // mmap.PAGESIZE) * mmap.PAGESIZE
         stop = (address + nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
-        if start >= stop or any(low < stop and start < high for low, high in self._shared):
-            return None  # another process's writes would not show
+        # Shared memory can't be tracked, because another process's writes would not show.
+        if start >= stop or any(low < stop and start < high for low, high in self._shared_ranges):
+            return None
+
         request = struct.pack("4Q", start, stop - start, _REGISTER_MODE_WP, 0)
         try:
             fcntl.ioctl(self._faults_fd, _UFFDIO_REGISTER, request)
@@ -95,11 +110,13 @@ class WriteTracker:
 
     def close(self) -> None:
         """Stop tracking."""
-        self._unregister()  # closing is not enough while a forked process has the descriptor
+        # Closing is not enough while a forked process has a copy of the descriptor.
+        self._unregister()
         for fd in (self._faults_fd, self._pagemap_fd):
             if fd >= 0:
                 os.close(fd)
-        self._faults_fd = self._pagemap_fd = -1
+        self._faults_fd = -1
+        self._pagemap_fd = -1
 
     def _unregister(self) -> None:
         while self._tracked:
@@ -109,7 +126,10 @@ class WriteTracker:
                 fcntl.ioctl(self._faults_fd, _UFFDIO_UNREGISTER, request)
 
     def _check_kernel(self) -> None:
-        """Try it on one page, since a sandbox may accept the calls and track nothing."""
+        """Raise OSError unless a write to a test page is seen.
+
+        A sandbox may accept all the calls and still track nothing.
+        """
         with mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE) as page:
             page[0] = 1
             pages = self.track(ctypes.addressof(ctypes.c_char.from_buffer(page)), len(page))
@@ -122,10 +142,11 @@ class WriteTracker:
 
 
 def _shared_mappings() -> list[tuple[int, int]]:
-    found = []
+    """Return the start and end address of each shared mapping of this process."""
+    ranges = []
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         addresses, permissions = line.split(maxsplit=2)[:2]
         if permissions.endswith(b"s"):
             low, high = addresses.split(b"-")
-            found.append((int(low, 16), int(high, 16)))
-    return found
+            ranges.append((int(low, 16), int(high, 16)))
+    return ranges
