@@ -1,4 +1,8 @@
-"""Chooses how a rank synchronises with other replica groups."""
+"""Chooses how a rank synchronises with other replica groups.
+
+The step lifecycle may not import an extension.  So importing this module, which only a job with
+replica groups does, registers :func:`open_strategy` with ``runtime/step/strategy.py``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,11 @@ from ftrain.runtime.step.strategy import ReplicaStrategy, StrategyContext, facto
 def open_strategy(
     context: StrategyContext, environment: RankEnvironment, replicas: str | None
 ) -> ReplicaStrategy:
-    """Create the strategy that ``Session(replicas=)`` names."""
+    """Create the strategy that ``Session(replicas=)`` names, for one generation of this rank.
+
+    Outside a fleet the result is the base class, which trains alone.  Raises SessionError if the
+    script does not fit the launch or the strategy.
+    """
     place = fleet_place(environment, replicas)
     if place is None:
         return ReplicaStrategy(context)

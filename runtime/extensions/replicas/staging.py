@@ -1,4 +1,7 @@
-"""Copies between a model's device and the host buffers that a fleet sends from."""
+"""Copies between a model's device and the host buffers that a fleet sends from.
+
+The fleet's collectives use TCP sockets, so gradients and weights on a GPU go through host memory.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,11 @@ from ftrain.checkpoint.device import StreamEvents, defer_free
 
 
 def host_buffer(count: int, dtype: torch.dtype, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Zeroed host memory for staging ``tensors``; pinned if one of them is on a GPU."""
+    """Return ``count`` zeros in host memory, pinned if any of the ``tensors`` is on a GPU."""
     pinned = any(tensor.is_cuda for tensor in tensors)
     buffer = torch.zeros(count, dtype=dtype, device="cpu", pin_memory=pinned)
     if pinned:
+        # Freeing pinned memory after a CUDA error would abort the process, and hide that error.
         defer_free(buffer)
     return buffer
 
@@ -21,7 +25,7 @@ def host_buffer(count: int, dtype: torch.dtype, tensors: Iterable[torch.Tensor])
 def copy_all(copies: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copy each ``(target, source)`` on the current streams, then wait once for all of them.
 
-    Afterwards the host side may be sent or overwritten.
+    When this returns, the host tensors may be sent or overwritten.
     """
     gpus: set[torch.device] = set()
     for target, source in copies:
