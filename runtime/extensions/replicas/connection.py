@@ -1,4 +1,4 @@
-"""A rank's connection to its fleet, which every replica strategy uses."""
+"""A rank's connection to its fleet, which both replica strategies use."""
 
 from __future__ import annotations
 
@@ -18,40 +18,41 @@ from ftrain.comms.protocol.messages import FleetObstacle
 from ftrain.runtime.extensions.replicas.formation import Formation
 from ftrain.runtime.extensions.replicas.standing import Standing
 
-_QUIET_S = 10.0  # a longer wait for admission is reported
-_ABSENT_S = 2.0  # without a coordinator, which takes less to be started again
+_QUIET_S = 10.0  # a longer wait for admission is reported to the user
+# The coordinator is reported as missing after so long.  Restarting it takes less.
+_ABSENT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class FleetPlace:
-    """Where a rank belongs in a fleet."""
+    """A rank's position in a fleet, and its settings for connecting.  ``place.py`` fills it in."""
 
-    coordinator: str  # host:port
-    run_id: str
-    secret: bytes
-    group: int  # number of its replica group
-    rank: int = 0  # in that
-    ranks: int = 1
-    store: str = ""  # host:port of the group's store; "" for a single rank
-    bind: str = "127.0.0.1"
-    host: str = ""  # under which others reach this rank; "": as bind
-    launch: str = ""  # equal in all lives of the rank
-    ways: tuple[str, ...] = ()  # addresses of this host's other interfaces
-    connections: int = 1  # to the next member on another host
-    congestion: str = ""  # control of these; "": the system's
-    join_timeout_s: float = 600.0
-    patient: bool = True  # it waits for as long as other groups are missing
-    telemetry_fd: int = -1  # the page that gets the traffic counters
-    size_setting: str = ""  # that lets the groups differ in size, if this one has it
-    port: int = 0  # that the host's ranks share; 0: any free ports
-    encrypt: bool = True
+    coordinator: str  # the fleet coordinator's host:port, or a file that holds it
+    run_id: str  # the fleet's name in handshakes
+    secret: bytes  # shared by the whole fleet
+    group: int  # the number of this rank's replica group
+    rank: int = 0  # within the group
+    ranks: int = 1  # the group's size
+    store: str = ""  # host:port of the group's TCPStore; a single rank needs none
+    bind: str = "127.0.0.1"  # the address on which this rank listens
+    host: str = ""  # the address at which others reach this rank; "": the same as `bind`
+    launch: str = ""  # identifies the group's launch, and stays the same when its ranks restart
+    ways: tuple[str, ...] = ()  # further network paths: addresses of this host's other interfaces
+    connections: int = 1  # TCP connections to the next member of the ring, if on another host
+    congestion: str = ""  # their TCP congestion control; "": the system's default
+    join_timeout_s: float = 600.0  # see FleetConnection.enter
+    patient: bool = True  # wait for missing groups beyond that timeout, if the coordinator answers
+    telemetry_fd: int = -1  # the rank's telemetry page, which gets the traffic counters; -1: none
+    size_setting: str = ""  # for messages: the setting, if any, that lets the groups' sizes differ
+    port: int = 0  # the listening port that the host's ranks share; 0: any free ports
+    encrypt: bool = True  # use TLS between hosts
     restarted: bool = False  # the group has restored its state after a failure, within its launch
-    run_dir: str = ""  # the group's
-    checkpoint_dir: str = ""  # "": it has no checkpoints
+    run_dir: str = ""  # the group's own run directory
+    checkpoint_dir: str = ""  # the group's checkpoints; "": it writes none
 
     @property
     def size_rule(self) -> str:
-        """What must be equal in all groups for their ranks to connect."""
+        """The end of an error message: what about their sizes the groups must have in common."""
         return self.size_setting or (
             f"number of ranks (here {self.ranks}), unless all use DiLoCo with diloco.mixed_sizes "
             "or diloco.own_pace, which this group does not"
@@ -59,11 +60,24 @@ class FleetPlace:
 
 
 class FleetConnection:
-    """The ring endpoint, the state server and the group's store of one rank.
+    """Bundles one rank's endpoints, and takes the rank into the fleet and out of it.
 
-    ``terms`` must match in all groups.  Once ``ending()``, this group is leaving and waits for no
-    more groups.  ``step`` returns the step up to which its state is averaged with other groups.
-    Raises PeerLostError if the group's other ranks do not connect.
+    ``FleetMember`` or ``DilocoLink`` owns it.  The owner calls :meth:`enter`, gets the fleet's
+    state, calls :meth:`settle`, trains, and calls :meth:`close`.  All ranks of a group must create
+    theirs together; the constructor raises PeerLostError if the others do not connect.
+
+    Args:
+        place: this rank's group and number, and how to reach the fleet.
+        terms: the matching settings.  The coordinator refuses a group whose settings differ.
+        ending: returns whether this group is leaving, and so waits for no more groups.
+        settings: the fleet's timeouts and ring settings.
+        step: returns the step up to which this group's state is averaged with other groups.
+
+    Attributes:
+        fleet: runs the collectives with the other groups.
+        server: serves this rank's state to joining groups.
+        formation: lets the ranks of this group agree on values.
+        fetched_bytes: the state fetched from other groups so far.  Whoever fetches adds to it.
     """
 
     def __init__(
@@ -76,10 +90,12 @@ class FleetConnection:
     ) -> None:
         self.place = place
         self._step = step
-        self._came_with = GroupState(step(), restarted=place.restarted)
-        self._trains = False
-        self.fetched_bytes = 0  # of state, from other groups
-        self._closing, self._closed = threading.Lock(), False
+        self._state_at_join = GroupState(step(), restarted=place.restarted)
+        self._settled = False
+        self.fetched_bytes = 0
+        self._close_lock = threading.Lock()  # DiLoCo's background threads call close() too
+        self._closed = False
+
         self.formation = Formation(place.store, place.rank, place.ranks)
         incarnation = self.formation.incarnation()
         peer = place.group * place.ranks + place.rank
@@ -106,27 +122,36 @@ class FleetConnection:
             launch=place.launch,
             ending=ending,
             settings=replace(settings, ring=ring),
-            on_traffic=self._publish,
+            on_traffic=self._write_telemetry,
             group_state=self._group_state,
         )
+
         if place.ranks > 1:
             try:
                 self.fleet.meet(self.formation.addresses(self.fleet.address))
-            except PeerLostError:  # the next generation binds new ports
+            except PeerLostError:
+                # Free the ports: this process may live on, and its next generation binds new ones.
                 self.close()
                 raise
 
     def enter(self, note: Callable[[str], None]) -> None:
-        """Wait until the fleet admits this rank; ``note`` is told why that takes long.
+        """Wait until the fleet admits this rank; ``note`` shows the user why that takes long.
 
-        Raises FleetLeftError, TimeoutError, RunEndedError, or UsageError for a refused group.
+        Raises:
+            TimeoutError: there was no coordinator for ``join_timeout_s``.  If the place is not
+                ``patient``, any wait of that length raises it.
+            SessionError: the handshake has failed, which a restart would not cure.
+            UsageError: the coordinator has refused this group, as for settings that don't match.
+            RunEndedError: the other groups have finished the run.
+            FleetLeftError: this group was removed or stopped while it waited.
         """
         try:
             self._wait_for_view(note)
         except AuthenticationError as error:
-            if "fleet.encrypt" in str(error) or "check-site" in str(error):  # it says all
+            # These two messages already say what to do.
+            if "fleet.encrypt" in str(error) or "check-site" in str(error):
                 raise SessionError(str(error)) from None
-            raise SessionError(  # a restart would not help
+            raise SessionError(
                 f"{error}; all groups of a fleet need the same FTRAIN_SECRET, fleet.run_id and "
                 f"{self.place.size_rule}"
             ) from None
@@ -134,14 +159,18 @@ class FleetConnection:
             self.fleet.tell_of_absence(note)
 
     def settle(self) -> None:
-        """This rank has the fleet's state: serve it to others, and tell the coordinator."""
+        """Start serving the state, and tell the coordinator that this rank has the fleet's."""
         self.server.settle()
-        self._trains = True
+        self._settled = True
         self.fleet.report_state()
 
     def close(self, leave_s: float | None = None) -> None:
-        """Disconnect; with ``leave_s``, first try for so long to leave in order."""
-        with self._closing:
+        """Disconnect.  Any thread may call this, and further calls do nothing.
+
+        With ``leave_s``, first try for so many seconds to leave gracefully.  Otherwise the other
+        groups see a failure.
+        """
+        with self._close_lock:
             if self._closed:
                 return
             self._closed = True
@@ -150,21 +179,26 @@ class FleetConnection:
             else:
                 self.fleet.leave(leave_s)
             self.server.close()
-            self._publish(*self.fleet.traffic())
+            self._write_telemetry(*self.fleet.traffic())
 
     def _wait_for_view(self, note: Callable[[str], None]) -> None:
+        """Wait until this rank is in a view, which is a membership that the coordinator has set."""
         timeout_s = self.place.join_timeout_s
+        # Begin with a short wait, after which rank 0 tells the user what the group is waiting for.
         if self.place.patient:
             try:
                 self.fleet.wait_for_view(min(_QUIET_S, timeout_s))
                 return
             except TimeoutError as error:
-                tries = f"; it is tried for {timeout_s:g} s (fleet.join_timeout_s)"
+                hint = f"; it is tried for {timeout_s:g} s (fleet.join_timeout_s)"
                 access = self.fleet.access
-                if advice := coordinator_advice(self.place.coordinator, access, error.__cause__):
-                    tries += f". {advice}"
+                advice = coordinator_advice(self.place.coordinator, access, error.__cause__)
+                if advice:
+                    hint += f". {advice}"
+                # The hint applies only if the coordinator can't be reached.
                 if self.place.rank == 0:
-                    note(f"{error}{tries if self.fleet.absent_s else ''}")
+                    note(f"{error}{hint if self.fleet.absent_s else ''}")
+
         while True:
             try:
                 self.fleet.wait_for_view(timeout_s)
@@ -173,10 +207,20 @@ class FleetConnection:
                 if self.fleet.absent_s >= timeout_s or not self.place.patient:
                     raise
 
+    # ---- called by the fleet's thread on every tick
+
     def _group_state(self) -> GroupState:
-        return GroupState(self._step(), trains=True) if self._trains else self._came_with
+        """Return which step this group has, so that the coordinator can find the newest state."""
+        return GroupState(self._step(), trains=True) if self._settled else self._state_at_join
+
+    def _write_telemetry(self, sent: int, received: int) -> None:
+        """Publish the bytes of collectives, given here, plus those of state transfers."""
+        self._page[Word.FLEET_OBSTACLE] = self._obstacle()
+        self._page[Word.FLEET_SENT_BYTES] = sent + self.server.sent_bytes
+        self._page[Word.FLEET_RECEIVED_BYTES] = received + self.fetched_bytes
 
     def _obstacle(self) -> FleetObstacle:
+        """Return what the fleet lacks, if anything, so that the launcher can explain a wait."""
         # The fleet's thread may tick before its constructor has returned.
         fleet: Fleet | None = getattr(self, "fleet", None)
         if fleet is None or self._closed:
@@ -184,8 +228,3 @@ class FleetConnection:
         if fleet.absent_s > _ABSENT_S:
             return FleetObstacle.NO_COORDINATOR
         return FleetObstacle.TOO_FEW if fleet.too_few else FleetObstacle.NONE
-
-    def _publish(self, sent: int, received: int) -> None:
-        self._page[Word.FLEET_OBSTACLE] = self._obstacle()
-        self._page[Word.FLEET_SENT_BYTES] = sent + self.server.sent_bytes
-        self._page[Word.FLEET_RECEIVED_BYTES] = received + self.fetched_bytes

@@ -1,4 +1,11 @@
-"""What the ranks of a replica group have to agree on before they are one member of a fleet."""
+"""Lets the ranks of one replica group agree on values, through the group's TCPStore.
+
+The fleet treats a group as one member, but each rank has its own connection, and hears of a change
+at its own time.  So whatever the ranks must do alike is settled here.  These are not collectives of
+a process group, so they also work in a background thread and don't wait for a GPU.
+
+A *formation* is one generation of the group: one start of its ranks, with a new, empty store.
+"""
 
 from __future__ import annotations
 
@@ -12,114 +19,145 @@ import torch.distributed
 from ftrain.comms.errors import FleetLeftError, PeerLostError
 from ftrain.comms.transport.addresses import parse_address
 
-torch_store: Any = torch.distributed  # whose stores have no types
-_TIMEOUT = timedelta(seconds=60)
-_NO_TIMEOUT = timedelta(days=20)  # about the longest that the store takes
-_VALUE_BYTES_MAX = 4 << 20  # the store refuses 8 MiB
+torch_store: Any = torch.distributed  # untyped, because its store classes lack annotations
+_TIMEOUT = timedelta(seconds=60)  # to connect, and for another rank to set a key
+_NO_TIMEOUT = timedelta(days=20)  # about the longest timeout that the store accepts
+_VALUE_BYTES_MAX = 4 << 20  # the store refuses a value of 8 MiB
 
 
 class Formation:
-    """A rank's client of its group's ``store`` (host:port), which is new in each generation.
+    """One rank's client of its group's TCPStore, whose host:port is ``store``.
 
-    A single rank needs no store.  All methods raise PeerLostError if the others don't arrive.
+    ``FleetConnection`` and ``Leader`` each own one.  A group of one rank needs no store.  The
+    constructor and all methods raise PeerLostError if the store is gone, or if a rank that they
+    wait for does not arrive in time.
     """
 
     def __init__(self, store: str, rank: int, ranks: int) -> None:
-        self._rank, self._ranks = rank, ranks
+        self._rank = rank
+        self._ranks = ranks
         self._store: Any = None
-        self._counts: Counter[str] = Counter()  # of a single rank
+        self._local_counts: Counter[str] = Counter()  # for count(), if there is no store
         if ranks > 1:
             host, port = parse_address(store)
             try:
                 client = torch_store.TCPStore(host, port, is_master=False, timeout=_TIMEOUT)
             except RuntimeError as error:
-                raise PeerLostError(f"the group's store at {store}: {_first(error)}") from None
+                raise PeerLostError(f"the group's store at {store}: {_first_line(error)}") from None
             self._store = torch_store.PrefixStore("ftrain/fleet", client)
 
     def incarnation(self) -> int:
-        """A number that is equal on all ranks, and higher than in every formation before."""
-        now = str(time.time_ns())
-        return int(self._told("incarnation", now, by=0))
+        """Return a number that is equal on all ranks, and higher than in any earlier generation.
+
+        It is rank 0's clock, and lets the fleet tell a restarted group from its predecessor.
+        """
+        now_ns = str(time.time_ns())
+        return int(self._broadcast("incarnation", now_ns, source=0))
 
     def addresses(self, own: str) -> list[str]:
-        """The addresses of all ranks, in order."""
-        return [self._told(f"address{rank}", own, by=rank) for rank in range(self._ranks)]
+        """All-gather the ranks' addresses, of which this rank's is ``own``, in rank order."""
+        return [self._broadcast(f"address{rank}", own, source=rank) for rank in range(self._ranks)]
 
     def members(self, own: tuple[int, ...]) -> tuple[int, ...]:
-        """The fleet's members as rank 0 sees them: one may be lost between two ranks' looks."""
-        return tuple(map(int, self._told("members", " ".join(map(str, own)), by=0).split()))
+        """Return rank 0's list of the fleet's members; ``own`` is this rank's list.
+
+        The lists can differ, because a member may be lost after only some ranks have read theirs.
+        """
+        text = self._broadcast("members", " ".join(map(str, own)), source=0)
+        return tuple(map(int, text.split()))
 
     def first_value(self, key: str, own: str) -> str:
-        """The ``own`` value of whichever rank calls this first with ``key``."""
+        """Return the ``own`` value of the first rank to call this with ``key``, without waiting."""
         if self._store is None:
             return own
         try:
-            found: bytes = self._store.compare_set(key, "", own)
-            return found.decode()
+            value: bytes = self._store.compare_set(key, "", own)
+            return value.decode()
         except RuntimeError as error:
-            raise PeerLostError(f"the store of this replica group: {_first(error)}") from None
+            raise _store_lost(error) from None
 
-    first_word = first_value  # its released name
+    first_word = first_value  # the method's name in earlier releases
 
     def count(self, key: str, add: int = 0) -> int:
-        """Add to a counter of the group's ranks, and return it."""
+        """Add to the counter ``key``, which the group's ranks share, and return its new value."""
         if self._store is None:
-            self._counts[key] += add
-            return self._counts[key]
+            self._local_counts[key] += add
+            return self._local_counts[key]
         try:
             return int(self._store.add(key, add))
         except RuntimeError as error:
-            raise PeerLostError(f"the store of this replica group: {_first(error)}") from None
+            raise _store_lost(error) from None
 
     def publish(self, key: str, message: bytes) -> None:
-        """Send a message to all other ranks, which each :meth:`receive` it once."""
+        """Send a non-empty message to all other ranks, each of which must :meth:`receive` it once.
+
+        The message is stored in parts, and each part's first byte says whether another follows.
+        """
         parts = [
             message[n : n + _VALUE_BYTES_MAX] for n in range(0, len(message), _VALUE_BYTES_MAX)
         ]
         try:
             for number, part in enumerate(parts):
-                self._store.set(f"{key}/{number}", bytes([number + 1 < len(parts)]) + part)
+                more = number + 1 < len(parts)
+                self._store.set(f"{key}/{number}", bytes([more]) + part)
         except RuntimeError as error:
-            raise PeerLostError(f"the store of this replica group: {_first(error)}") from None
+            raise _store_lost(error) from None
 
     def receive(self, key: str) -> bytes:
-        """Wait for :meth:`publish`, however long it takes.  The last reader deletes the message."""
-        message, more, number = b"", True, 0
+        """Return the message that another rank publishes under ``key``, however long that takes."""
+        message = b""
+        more = True
+        number = 0
         try:
             while more:
-                name, number = f"{key}/{number}", number + 1
+                name = f"{key}/{number}"
+                number += 1
                 self._store.wait([name], _NO_TIMEOUT)
                 value = self._store.get(name)
-                message, more = message + value[1:], value[0]
+                message += value[1:]
+                more = value[0]
+                # The last reader deletes the part, so that the store does not grow.
                 if self._store.add(f"{name}/read", 1) == self._ranks - 1:
                     self._store.delete_key(name)
                     self._store.delete_key(f"{name}/read")
         except RuntimeError as error:
-            raise PeerLostError(f"the store of this replica group: {_first(error)}") from None
+            raise _store_lost(error) from None
         return message
 
     def require_equal(self, what: str, own: int) -> None:
-        """Wait for every rank's number; raises FleetLeftError unless all are equal."""
-        said = [self._told(f"{what}{rank}", str(own), by=rank) for rank in range(self._ranks)]
-        if len({*said}) > 1:
+        """All-gather a number of each rank, and raise FleetLeftError unless all are equal.
+
+        The ranks call this while they join, with the step of the state that each has found.
+        ``what`` names the number, in the store's keys and in the error.
+        """
+        values = [
+            self._broadcast(f"{what}{rank}", str(own), source=rank) for rank in range(self._ranks)
+        ]
+        if len({*values}) > 1:
             raise FleetLeftError(
                 f"the ranks of this replica group have states of different {what}s, because others"
-                f" were lost as it came ({', '.join(said)}): it has to begin again"
+                f" were lost as it came ({', '.join(values)}): it has to begin again"
             )
 
-    def _told(self, key: str, value: str, by: int) -> str:
-        """The ``value`` of rank ``by``, on every rank."""
+    def _broadcast(self, key: str, value: str, source: int) -> str:
+        """Return the ``value`` of rank ``source`` on every rank, once that rank has set it."""
         if self._store is None:
             return value
         try:
-            if by == self._rank:
+            if source == self._rank:
                 self._store.set(key, value)
-            found: bytes = self._store.get(key)
-            return found.decode()
+            stored: bytes = self._store.get(key)
+            return stored.decode()
         except RuntimeError as error:
-            raise PeerLostError(f"rank {by} of this replica group: {_first(error)}") from None
+            reason = _first_line(error)
+            raise PeerLostError(f"rank {source} of this replica group: {reason}") from None
 
 
-def _first(error: RuntimeError) -> str:
-    """The error message, without the stack trace that torch appends."""
+def _store_lost(error: RuntimeError) -> PeerLostError:
+    """Return the error to raise when an operation of the store has failed with ``error``."""
+    return PeerLostError(f"the store of this replica group: {_first_line(error)}")
+
+
+def _first_line(error: RuntimeError) -> str:
+    """Return the error's message, without the stack trace that torch appends."""
     return str(error).splitlines()[0]

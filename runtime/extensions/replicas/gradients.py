@@ -1,4 +1,21 @@
-"""From backward passes to the average over all replica groups, with nobody having to ask for it."""
+"""Averages gradients over all replica groups from inside ``backward()``, as DDP does over ranks.
+
+``member.py`` defines a *round*, and opens each one.  Hooks do the rest:
+
+1. A hook reports each gradient that is ready: autograd's for a plain or FSDP2 parameter, and DDP's
+   communication hook (``reduced.py``) for one that is first averaged within the group.
+2. In the round's last backward pass, each complete bucket is added to the round's all-reduce.  The
+   buckets go in a fixed order, so that they match in all groups.
+3. At the end of that pass, a callback sends the remaining buckets and waits for the sum.  The last
+   bucket carries *metadata*, which is summed like the gradients.
+4. The callback checks the metadata, applies the batch policy, and writes the average into ``grad``.
+
+If a group dies meanwhile, the fleet completes the all-reduce or repeats it among the survivors.  A
+repeat packs the buckets again from the gradients, which do not change before step 4.
+
+The hooks don't raise ftrain's errors through autograd.  They store them in :attr:`Gradients.error`,
+and ``FleetMember`` raises that before the next update or loop body.
+"""
 
 from __future__ import annotations
 
@@ -24,41 +41,48 @@ from ftrain.runtime.extensions.replicas.marks import Marks
 from ftrain.runtime.extensions.replicas.reduced import groups_of, tell_of_reduced
 from ftrain.runtime.step.batch import Batch, Outcome, Round
 
-_WORDS = 5  # behind the last bucket, before those of the parameters
-_MODULO = 4096  # of steps and marks, so that sums of them are exact in float32
+# The metadata begins with so many numbers, which Gradients._write_metadata lists.
+_METADATA_FIELDS = 5
+# Steps and checksums are sent modulo this, so that their sums are exact in float32.
+_MODULO = 4096
 
 
 @dataclass(slots=True)
 class Gathering:
-    """One round: the gradients of some backward passes, and their sum over all groups."""
+    """The state of one round on this rank, from ``FleetMember.begin`` until the next round."""
 
-    op: FleetOp
-    step: int
-    plan: Round
-    before: tuple[int, ...]  # whose gradients were in the sum before
-    since: int  # membership in which that was made
-    passes: int = 0  # so far
-    body: int = 0  # passes before the body that the script is in
-    ready: dict[int, int] = field(default_factory=dict)  # bucket: gradients that are there
-    reduced: dict[int, torch.Tensor] = field(default_factory=dict)  # by DDP, not in `grad` yet
-    marks: Marks = field(default_factory=Marks)
-    begun: bool = False  # the backward pass that runs now
-    sent: int = 0  # buckets
-    outcome: Outcome | None = None  # None: it is not over
-    told: bool = False  # what came of it
-    skipped: bool = False  # a body of the loop had no backward pass
-    gone: frozenset[int] = frozenset()  # groups that left in order in the step's rounds before
-    saw_off: bool = False  # it was asked who left
-    ends: bool = False  # this group asks to end the run; after the sum: any group does
+    op: FleetOp  # the all-reduce, which has one part for each bucket
+    step: int  # completed steps when the round began
+    plan: Round  # this group's backward passes, and their weight in the sum
+    before: tuple[int, ...]  # the previous round's members, over which the data is sharded
+    since: int  # the fleet's view (its numbered membership) in which the previous round ran
+    passes: int = 0  # backward passes that have ended
+    body: int = 0  # the value of `passes` when the current loop body began
+    # For each bucket's number, how many of its gradients are ready.
+    ready: dict[int, int] = field(default_factory=dict)
+    # Gradients that DDP has averaged but not yet written to `grad`, by id(parameter).
+    reduced: dict[int, torch.Tensor] = field(default_factory=dict)
+    marks: Marks = field(default_factory=Marks)  # GPU events after which a bucket can be read
+    begun: bool = False  # a backward pass has begun and not ended
+    sent: int = 0  # buckets that were added to the all-reduce
+    outcome: Outcome | None = None  # the batch policy's decision; None while the round is open
+    told: bool = False  # FleetMember.end has returned the round's unused batches
+    skipped: bool = False  # a loop body has ended without a backward pass
+    gone: frozenset[int] = frozenset()  # groups that left gracefully in this step's earlier rounds
+    saw_off: bool = False  # FleetMember.take_departure has answered for this round
+    ends: bool = False  # this group asks to end the run; once the round is complete, any group does
 
     @property
     def left(self) -> frozenset[int]:
-        """Groups that left in order before this round's sum; it has to be known."""
+        """The groups that left gracefully since the previous round; valid once this one is over."""
         return frozenset(self.before) - {*self.op.handle.members} - self.op.handle.lost
 
 
 class Gradients:
-    """Sums one rank's gradients with those of its lane, bucket by bucket while backward runs.
+    """Sums one rank's gradients with those of the same-numbered ranks of the other groups.
+
+    ``FleetMember`` owns it, and sets :attr:`current` for each round.  The hooks run in autograd's
+    threads, or in the thread that completes one of DDP's all-reduces.
 
     ``own`` is this replica group's number.  See :class:`FleetMember` for the other arguments.
     """
@@ -73,26 +97,40 @@ class Gradients:
         waiting: Callable[[], AbstractContextManager[None]],
         rates: Callable[[], Sequence[float]],
     ) -> None:
-        self._fleet, self._own, self._batch, self._waiting = fleet, own, batch, waiting
+        self._fleet = fleet
+        self._own_group = own
+        self._batch = batch
+        self._waiting = waiting
         self._rates = rates
-        self._buckets = make_buckets(parameters, _WORDS, groups_of(modules))
+
+        self._buckets = make_buckets(parameters, _METADATA_FIELDS, groups_of(modules))
         self._parameters: list[Any] = [p for bucket in self._buckets for p in bucket.parameters]
+        # These two identify a parameter by its id().
         self._bucket_of = {
             id(parameter): number
             for number, bucket in enumerate(self._buckets)
             for parameter in bucket.parameters
         }
-        self._by_ddp = {id(p) for module in modules for p in module.module.parameters()}
-        self._lock = threading.Lock()  # of what `now` has sent
-        self.now: Gathering | None = None  # the newest round
-        self.error: FtrainError | None = None  # that can't be raised inside backward
-        self.done = 0  # passes of the step that are in the sums of rounds before
-        self.moves: int | None = None  # steps of optimizers since the newest sum, if there was one
-        self.replays = False  # steps are in a CUDA graph: who replays one tells nobody
-        self._flags: list[int] = []  # which parameters have gradients in these
-        self._hooks = [p.register_post_accumulate_grad_hook(self._grown) for p in self._parameters]
+        self._in_ddp = {id(p) for module in modules for p in module.module.parameters()}
+
+        self._lock = threading.Lock()  # guards the current round's `ready` and `sent`
+        self.current: Gathering | None = None  # the newest round, open or complete
+        self.error: FtrainError | None = None  # once it is set, the hooks do nothing more
+        # Under batch_policy="constant", the buckets may carry the sum of this step's earlier
+        # rounds.  These are the backward passes in that sum, and 1 for each parameter that has a
+        # gradient in it.  A group that has just joined knows the passes, but has no sum or flags.
+        self.done = 0
+        self._carried_flags: list[int] = []
+        # Calls of optimizer.step() since the newest completed round; None before the first one.
+        self.updates: int | None = None
+        # An optimizer step was captured in a CUDA graph, whose replays `updates` can't count.
+        self.replays = False
+
+        self._hooks = [
+            p.register_post_accumulate_grad_hook(self._on_gradient) for p in self._parameters
+        ]
         for module in modules:
-            tell_of_reduced(module, self._reduced)
+            tell_of_reduced(module, self._on_ddp_bucket)
 
     def require_all(self, parameters: Iterable[torch.Tensor]) -> None:
         """Raise SessionError if any of ``parameters`` has a gradient that was not averaged."""
@@ -104,18 +142,18 @@ class Gradients:
             )
 
     def close(self) -> None:
-        """Remove the gradient hooks."""
+        """Remove the parameters' gradient hooks."""
         for hook in self._hooks:
             hook.remove()
 
-    # ------------------------------------------------------------------ inside backward
+    # ---- during a backward pass
 
-    def _grown(self, parameter: torch.Tensor) -> None:
-        """Note that backward has accumulated this parameter's gradient on this rank."""
-        now = self.now
-        if now is None or self.error is not None:
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        """Note a gradient.  Autograd calls this after accumulating into ``parameter.grad``."""
+        current = self.current
+        if current is None or self.error is not None:
             return
-        if now.outcome is not None:
+        if current.outcome is not None:
             self.error = SessionError(
                 "backward ran again after the gradients of the step were averaged: say "
                 "Session(accumulate=…) how many backward passes make a step; with "
@@ -125,141 +163,188 @@ class Gradients:
         if parameter.grad is not None and parameter.grad.is_sparse:
             self.error = sparse_gradient_error(f"a parameter of shape {list(parameter.shape)}")
             return
-        if not now.begun:
-            now.begun = True
-            # Once more at the end: what DDP and FSDP2 do there, they have asked for by then.
-            at_the_end(lambda: at_the_end(self._pass_over))
-        if id(parameter) not in self._by_ddp:
-            self._count(now, [parameter])
 
-    def _reduced(self, parameters: Sequence[torch.Tensor], grads: Sequence[torch.Tensor]) -> None:
-        """Take gradients that DDP has averaged within the replica group; any thread may call it."""
-        now = self.now
-        if now is not None and now.outcome is None and self.error is None:
-            now.reduced.update((id(p), grad) for p, grad in zip(parameters, grads, strict=True))
-            self._count(now, parameters)
+        if not current.begun:
+            current.begun = True
+            # DDP and FSDP2 finish their gradients in callbacks of their own, which they may queue
+            # later than this one.  A callback that is queued by a callback runs after all of those.
+            at_the_end(lambda: at_the_end(self._end_pass))
+        if id(parameter) not in self._in_ddp:
+            self._send_ready_buckets(current, [parameter])
 
-    def _count(self, now: Gathering, parameters: Sequence[torch.Tensor]) -> None:
-        if now.passes < now.plan.passes - 1 or not now.plan.weight:
+    def _on_ddp_bucket(
+        self, parameters: Sequence[torch.Tensor], grads: Sequence[torch.Tensor]
+    ) -> None:
+        """Note gradients that DDP has averaged within this group.  Any thread may call this."""
+        current = self.current
+        if current is not None and current.outcome is None and self.error is None:
+            current.reduced.update((id(p), grad) for p, grad in zip(parameters, grads, strict=True))
+            self._send_ready_buckets(current, parameters)
+
+    def _send_ready_buckets(self, current: Gathering, parameters: Sequence[torch.Tensor]) -> None:
+        """Count the gradients of ``parameters`` as ready, and send the buckets that are due."""
+        # Gradients still accumulate until the round's last pass.  A group with weight 0 must send
+        # zeros, so it waits until _end_pass has cleared its gradients.
+        if current.passes < current.plan.passes - 1 or not current.plan.weight:
             return
         with self._lock:
             for parameter in parameters:
                 bucket = self._bucket_of.get(id(parameter))
                 if bucket is not None:
-                    now.ready[bucket] = now.ready.get(bucket, 0) + 1
-                    now.marks.set(bucket, parameter)
-            while now.sent < len(self._buckets) - 1:  # the last one says what all had
-                bucket = now.sent  # they go in order, so that they mean the same everywhere
-                if now.ready.get(bucket, 0) < len(self._buckets[bucket].parameters):
-                    return
-                self._send(now)
+                    current.ready[bucket] = current.ready.get(bucket, 0) + 1
+                    current.marks.set(bucket, parameter)
 
-    def _send(self, now: Gathering) -> None:
-        number, now.sent = now.sent, now.sent + 1
+            # The last bucket waits for the end of the pass, because its metadata says which
+            # parameters have a gradient.
+            while current.sent < len(self._buckets) - 1:
+                bucket = current.sent
+                if current.ready.get(bucket, 0) < len(self._buckets[bucket].parameters):
+                    return
+                self._send_next_bucket(current)
+
+    def _send_next_bucket(self, current: Gathering) -> None:
+        """Add the next bucket to the round's all-reduce.  The caller holds the lock."""
+        number = current.sent
+        current.sent = number + 1
         bucket = self._buckets[number]
         last = number == len(self._buckets) - 1
-        # Not in make(), which holds the fleet's lock: heartbeats would stop while the GPU works.
-        now.marks.wait(number)
+        # Wait for the GPU here.  make() runs under the fleet's lock, so a wait in it would stop the
+        # heartbeats.
+        current.marks.wait(number)
 
+        # The fleet calls this, from any thread, at each attempt of the all-reduce.
         def make(rank: int, ranks: int) -> Work:
-            bucket.pack(now.reduced)
+            bucket.pack(current.reduced)
             if last:
-                self._say(now, bucket.words)
-            if self._brings_sum(now):
+                self._write_metadata(current, bucket.words)
+            if self._adds_carried_sum(current):
                 bucket.add_carried()
-            data, size = memory(bucket.share), bucket.share.element_size()
-            how = Arithmetic(Reduction.SUM, bucket.share.dtype)
+            data = memory(bucket.share)
+            itemsize = bucket.share.element_size()
+            arithmetic = Arithmetic(Reduction.SUM, bucket.share.dtype)
             count = bucket.share.numel()
-            return Work(Kind.ALL_REDUCE, count, size, data, data, how, priority=-number)
+            return Work(Kind.ALL_REDUCE, count, itemsize, data, data, arithmetic, priority=-number)
 
-        self._fleet.add(now.op, make, last=last)
+        self._fleet.add(current.op, make, last=last)
 
-    def _brings_sum(self, now: Gathering) -> bool:
-        """Whether this group adds the earlier rounds' sum, as the first member still with it."""
-        stayed = (m for m in self._fleet.members if self._fleet.stayed(m, now.since))
-        holders = (member for member in stayed if member in now.before)
-        return bool(self.done and self._flags) and next(holders, -1) == self._own
+    def _adds_carried_sum(self, current: Gathering) -> bool:
+        """Return whether this group contributes the sum of the step's earlier rounds.
 
-    def _pass_over(self) -> None:
-        """End a backward pass; after the round's last, send the rest and wait for the sum."""
-        now = self.now
-        assert now is not None
-        now.passes, now.begun = now.passes + 1, False
-        if now.passes <= now.plan.idle:
-            self._clear()
-            now.reduced.clear()
-        if now.passes < now.plan.passes or self.error is not None:
-            return
-        with self._lock:
-            while now.sent < len(self._buckets):  # some parameters may have got no gradient
-                for parameter in self._buckets[now.sent].parameters:
-                    now.marks.set(now.sent, parameter)
-                self._send(now)
-        try:
-            with self._waiting():
-                now.op.handle.wait()
-            now.outcome = self._take(now)
-        except FtrainError as error:
-            self.error = error
-        now.reduced.clear()
+        Every member of the previous round has kept that sum, but it must count only once.  So the
+        first of them in the ring that has not restarted since then adds it.
+        """
+        stayed = (m for m in self._fleet.members if self._fleet.stayed(m, current.since))
+        holders = (member for member in stayed if member in current.before)
+        return bool(self.done and self._carried_flags) and next(holders, -1) == self._own_group
 
-    def _clear(self) -> None:
-        for parameter in self._parameters:
-            parameter.grad = None
+    def _write_metadata(self, current: Gathering, metadata: torch.Tensor) -> None:
+        """Fill in this group's metadata, which the all-reduce sums over the groups.
 
-    def _say(self, now: Gathering, words: torch.Tensor) -> None:
-        """Fill ``words``: weight, step, end request, :meth:`_mark`, and which gradients exist."""
+        In order: the weight of its gradients, its step, 1 if it asks to end the run, the pair from
+        :meth:`_update_checksum`, and for each parameter a flag that is 0 if it has no gradient.
+        """
         flags = [int(parameter.grad is not None) for parameter in self._parameters]
-        weight = now.plan.weight
-        if self._brings_sum(now):
+        weight = current.plan.weight
+        if self._adds_carried_sum(current):
             weight += self.done
-            flags = [here + before for here, before in zip(flags, self._flags, strict=True)]
-        words.copy_(torch.tensor([weight, now.step % _MODULO, now.ends, *self._mark(), *flags]))
+            flags = [own + carried for own, carried in zip(flags, self._carried_flags, strict=True)]
+        step = current.step % _MODULO
+        metadata.copy_(torch.tensor([weight, step, current.ends, *self._update_checksum(), *flags]))
 
-    def _mark(self) -> tuple[int, int]:
-        """1 and a checksum of the updates since the last sum and the rates; (0, 0) if unknown."""
-        if self.moves is None or self.replays:
+    def _update_checksum(self) -> tuple[int, int]:
+        """Return 1 and a checksum of :attr:`updates` and the learning rates; (0, 0) if unknown."""
+        if self.updates is None or self.replays:
             return 0, 0
         rates = [f"{rate:.9g}" for rate in self._rates()]  # other hosts may differ in the last bit
-        return 1, zlib.crc32(repr((self.moves, rates)).encode()) % _MODULO
+        return 1, zlib.crc32(repr((self.updates, rates)).encode()) % _MODULO
 
-    def _take(self, now: Gathering) -> Outcome:
-        """Check the completed sum, and apply the batch policy to it."""
-        weight, steps, ends, known, marks, *flags = map(int, self._buckets[-1].words.tolist())
-        members, now.ends = now.op.handle.members, ends > 0
-        if steps != len(members) * (now.step % _MODULO):
+    # ---- at the end of a backward pass
+
+    def _end_pass(self) -> None:
+        """Count a backward pass.  After the round's last, send the rest and wait for the sum.
+
+        Autograd calls this just before ``backward()`` returns.
+        """
+        current = self.current
+        assert current is not None
+        current.passes += 1
+        current.begun = False
+        # The first `idle` passes of a round don't count.
+        if current.passes <= current.plan.idle:
+            self._clear_gradients()
+            current.reduced.clear()
+        if current.passes < current.plan.passes or self.error is not None:
+            return
+
+        # Any number of buckets may be left, since a parameter may have got no gradient.
+        with self._lock:
+            while current.sent < len(self._buckets):
+                for parameter in self._buckets[current.sent].parameters:
+                    current.marks.set(current.sent, parameter)
+                self._send_next_bucket(current)
+
+        try:
+            with self._waiting():
+                current.op.handle.wait()
+            current.outcome = self._apply_sum(current)
+        except FtrainError as error:
+            self.error = error
+        current.reduced.clear()
+
+    def _apply_sum(self, current: Gathering) -> Outcome:
+        """Check the completed sum, and use it as the batch policy says.
+
+        The sum becomes the gradients, is discarded, or is carried into another round.  All groups
+        have the same sum and members, so they decide alike.  Raises SessionError if the metadata
+        shows that the groups have diverged.
+        """
+        metadata = map(int, self._buckets[-1].words.tolist())
+        weight, step_sum, end_requests, checksum_count, checksum_sum, *flags = metadata
+        members = current.op.handle.members
+        current.ends = end_requests > 0
+
+        # If all groups have sent the same number, the sum is that number times their count.
+        if step_sum != len(members) * (current.step % _MODULO):
             raise SessionError(
-                f"the replica groups average gradients of different steps (here {now.step}): every "
-                "group has to make as many optimizer steps as the others"
+                f"the replica groups average gradients of different steps (here {current.step}): "
+                "every group has to make as many optimizer steps as the others"
             )
-        sure, mark = self._mark()
-        if sure and marks != known * mark:
+        has_checksum, checksum = self._update_checksum()
+        if has_checksum and checksum_sum != checksum_count * checksum:
             raise SessionError(
                 f"the replica groups have not all done the same after the average of step "
-                f"{now.step - 1}, so their weights differ: one left optimizer.step() out, or has "
-                "another learning rate (a scheduler that looks at the group's own loss?)"
+                f"{current.step - 1}, so their weights differ: one left optimizer.step() out, or "
+                "has another learning rate (a scheduler that looks at the group's own loss?)"
             )
-        self.moves = 0
-        outcome = self._batch.outcome(weight, lost=not {*now.before} <= {*members})
+        self.updates = 0
+
+        outcome = self._batch.outcome(weight, lost=not {*current.before} <= {*members})
         if outcome is not Outcome.AVERAGE:
-            self._clear()
+            self._clear_gradients()
         if outcome is Outcome.MORE:
-            self.done, self._flags = weight, [min(flag, 1) for flag in flags]
+            self.done = weight
+            self._carried_flags = [min(flag, 1) for flag in flags]
             for bucket in self._buckets:
                 bucket.carry()
             return outcome
+
         self.done = 0
-        first = 0
-        for bucket in self._buckets if outcome is Outcome.AVERAGE else ():
-            bucket.gather()
-            count = len(bucket.parameters)
-            bucket.unpack(weight, [flag > 0 for flag in flags[first : first + count]])
-            first += count
+        if outcome is Outcome.AVERAGE:
+            first = 0  # the index in `flags` of the bucket's first parameter
+            for bucket in self._buckets:
+                bucket.gather()
+                count = len(bucket.parameters)
+                bucket.unpack(weight, [flag > 0 for flag in flags[first : first + count]])
+                first += count
         return outcome
+
+    def _clear_gradients(self) -> None:
+        for parameter in self._parameters:
+            parameter.grad = None
 
 
 def sparse_gradient_error(what: str) -> SessionError:
-    """The error for a parameter or module with sparse gradients."""
+    """Return the error for a parameter or module, named by ``what``, that has sparse gradients."""
     return SessionError(
         f"{what} has sparse gradients, which replica groups can't average: use sparse=False and "
         "a dense optimizer, or train in one replica group"
@@ -267,6 +352,6 @@ def sparse_gradient_error(what: str) -> SessionError:
 
 
 def at_the_end(callback: Callable[[], None]) -> None:
-    """Call it once the backward pass that runs now is over, in its thread."""
+    """Have autograd call ``callback`` when the running backward pass ends, before it returns."""
     engine: Any = torch.autograd.Variable
     engine._execution_engine.queue_callback(callback)

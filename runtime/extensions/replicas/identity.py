@@ -11,7 +11,8 @@ from ftrain.comms.errors import SessionError
 if TYPE_CHECKING:
     from ftrain.runtime.state.data.position import DataPosition
 
-_asked = False  # the script has called replica_group()
+# Whether the script has called replica_group(), which suggests that it shards its data itself.
+_script_asked = False
 
 
 def replica_group() -> int:
@@ -20,19 +21,24 @@ def replica_group() -> int:
     It is known before the Session exists and stays the same across restarts, so a script can seed
     or shard its data by it.
     """
-    global _asked
-    _asked = True
+    global _script_asked
+    _script_asked = True
     return group_of(rank_environment())
 
 
 def group_of(environment: RankEnvironment) -> int:
-    """The replica group of a rank."""
+    """Return the number of a rank's replica group; 0 without a launcher or without groups."""
     context = environment.context
     return max(0, context.config.fleet.group) if context is not None else 0
 
 
 def assign_data(data: DataPosition, environment: RankEnvironment, shard: bool | None) -> None:
-    """Apply ``Session(shard_data=shard)``.  Raises SessionError if the data can't be sharded."""
+    """Tell the data position its replica group, and whether to shard the data over the groups.
+
+    The Session calls this when it is created, and outside a fleet it does nothing.  ``shard`` is
+    ``Session(shard_data=)``: None shards the data if that is possible, False never does, and True
+    raises SessionError if it is not possible.
+    """
     context = environment.context
     if context is None or not context.config.fleet.coordinator:
         return
@@ -43,7 +49,9 @@ def assign_data(data: DataPosition, environment: RankEnvironment, shard: bool | 
             "DistributedSampler over the ranks of one group: shard other data by "
             "ftrain.replica_group(), and pass shard_data=False"
         )
-    if shard is None and _asked and data.sharded_over_groups and environment.rank == 0:
+
+    # Data that both the script and ftrain shard would be partly skipped.
+    if shard is None and _script_asked and data.sharded_over_groups and environment.rank == 0:
         warnings.warn(
             "the script called ftrain.replica_group(), and ftrain shards its DataLoader over the "
             "replica groups: pass Session(shard_data=False) if each group has a dataset of its "

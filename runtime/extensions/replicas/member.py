@@ -1,4 +1,11 @@
-"""One rank's part in a fleet that averages gradients in every step."""
+"""One rank's part in a fleet that averages gradients over all replica groups in every step.
+
+A *round* is one all-reduce over the groups, together with the backward passes whose gradients it
+sums.  An optimizer step has one round, except under ``batch_policy="constant"``, where further
+rounds make up for a lost group.  A *loop body* is one iteration of the script's loop; with gradient
+accumulation, a round spans several.  The *members* of a round are the groups that are in its sum.
+A group that has failed is *lost*, whereas one that has stopped gracefully has *left*.
+"""
 
 from __future__ import annotations
 
@@ -31,27 +38,43 @@ from ftrain.runtime.extensions.replicas.gradients import Gathering, Gradients
 from ftrain.runtime.extensions.replicas.healing import Healing
 from ftrain.runtime.step.batch import Batch, BatchPolicy, Outcome
 
-_LEAVE_S = 5.0
-_HEALINGS_MAX = 20
-_ALONE_S = FleetSettings().alone_s
-_LOOKS, _LOOK_S = 20, 0.5  # at the end, for groups that were lost
+_LEAVE_S = 5.0  # how long close() tries to leave gracefully
+_TRANSFER_ATTEMPTS_MAX = 20  # a change of membership or the loss of the donors ends an attempt
+_ALONE_S = FleetSettings().alone_s  # after so long without a coordinator, a group counts as alone
+# After the last step, the groups wait for lost ones at most so many times, and so long each time.
+_FINAL_WAITS = 20
+_FINAL_WAIT_S = 0.5
 
 Load = Callable[[bytes], tuple[tuple[StateTensor, ...], Mapping[str, Any]]]
-"""Takes everything but tensors; returns the tensors to be filled, and a member's ``standing``."""
+"""Loads another group's encoded non-tensor state.  Returns the live tensors that are still to be
+filled, and a mapping that includes that group's :attr:`FleetMember.standing`."""
 
 Describe = Callable[[], tuple[tuple[StateTensor, ...], bytes]]
-"""The state at this boundary: its tensors, and everything else."""
+"""Returns the state at this step boundary: its live tensors, and everything else as bytes."""
 
 
 class FleetMember:
-    """Joins the fleet, gets its state, and averages gradients with the others.
+    """Joins the fleet, fetches its state if necessary, and averages gradients with other groups.
+
+    ``SyncStrategy`` creates one in every rank at each start of the group's ranks, and calls it
+    from the training thread in this order:
+
+    1. :meth:`join`, once.
+    2. For each loop body :meth:`begin`, then :meth:`before_update` if an optimizer steps, then
+       :meth:`end`.  The all-reduce needs no call: hooks run it inside ``backward()``
+       (``gradients.py``).
+    3. :meth:`finish` if the run is complete, and :meth:`close` in any case.
 
     Args:
-        parameters: of all models, in the same order in all groups.
-        terms, rates: the settings and current learning rates, which must match in all groups.
-        waiting: a context in which this rank waits for other groups.
-        stopping: whether this group is about to stop, and no longer waits for others.
-        end: ends the script at the newest boundary.
+        place: this rank's group and number, and how to reach the fleet.
+        parameters: what the optimizers update, in the same order in all groups.
+        modules: the DDP modules, which first average their gradients within this group.
+        batch: the batch policy, and the number of backward passes in an optimizer step.
+        terms: the matching settings.  The coordinator refuses a group whose settings differ.
+        waiting: returns a context in which a wait for other groups is not taken for a hang.
+        rates: returns the current learning rates, which the groups compare in every round.
+        stopping: returns whether this group was asked to stop, and so waits for no more groups.
+        end: stops the script at the newest step boundary, by raising an exception.
         step: returns the step of this group's state, for the coordinator.
 
     Raises PeerLostError if the group's other ranks do not connect.
@@ -71,68 +94,97 @@ class FleetMember:
         step: Callable[[], int] = lambda: -1,
     ) -> None:
         self._place = place
-        self._waiting, self._stopping, self._end = waiting, stopping, end
-        self._end_s = math.inf  # when it leaves at the latest
-        self._remaining: tuple[int, ...] = ()  # who is there behind the last step
-        self.whole = True  # the state here: its own, or the fleet's
-        self._connection = connection = FleetConnection(
+        self._waiting = waiting
+        self._stopping = stopping
+        self._stop_script = end
+        # finish() sets these two: the monotonic time after which this rank stops waiting for absent
+        # groups or an absent coordinator, and the groups that are present after the last step.
+        self._leave_by_s = math.inf
+        self._final_members: tuple[int, ...] = ()
+        # False while a state transfer has overwritten only a part of this rank's state.
+        self.state_intact = True
+
+        self._connection = FleetConnection(
             place,
             terms,
-            lambda: stopping() or time.monotonic() > self._end_s,
+            lambda: stopping() or time.monotonic() > self._leave_by_s,
             FleetSettings(),
             step,
         )
-        self._fleet, self._server = connection.fleet, connection.server
-        self._formation = connection.formation
+        self._fleet = self._connection.fleet
+        self._server = self._connection.server
+        self._formation = self._connection.formation
+
         self.batch = batch
         self._gradients = Gradients(
             self._fleet, place.group, batch, parameters, modules, waiting, rates
         )
-        self.bytes_healed = 0
-        self._before: tuple[int, ...] = ()  # whose gradients were in the sum before it came
+        self.fetched_bytes = 0  # of tensors, in the state transfer that succeeded
+        # The members of the last round before this group's first.  join() sets them.
+        self._members_at_join: tuple[int, ...] = ()
 
-    # ------------------------------------------------------------------ coming
+    # ---- joining
 
     def join(
         self, step: int, load: Load, note: Callable[[str], None], before: tuple[int, ...] = ()
     ) -> bool:
-        """Join with the state of ``step``; returns whether the fleet's state has replaced it.
+        """Enter the fleet, and return whether its state has replaced this group's own.
 
-        ``note`` is told why that takes long; ``before`` are the members that made that state.
-        Raises FleetLeftError, RunEndedError, or TimeoutError if the fleet does not admit it.
+        Every rank of the group must call this once, after its own restore.  A group that enters a
+        running fleet always takes the fleet's state, and the others wait for it in their next
+        round.  If all groups are new, one with the highest step keeps its state, and the rest
+        fetch that.
+
+        Args:
+            step: the step of the state that this rank has restored; 0 in a new run.
+            load: loads another group's non-tensor state.  A repeated transfer calls it again.
+            note: shows the user why admission takes long.
+            before: the members of the round that produced the restored state, in their order.
+
+        Raises:
+            TimeoutError: the fleet has not admitted this group in time.
+            RunEndedError: the other groups have finished the run.
+            FleetLeftError: this group was removed or can't get the state, and has to restart.
         """
-        came_at = step
-        self._server.came(came_at)
+        own_step = step
+        self._server.came(own_step)
         with self._waiting():
             self._connection.enter(note)
 
-        def goes_on(view: int) -> bool:
+        def is_current(view: int) -> bool:
             self._fleet.raise_if_over()
             return self._fleet.view == view
 
-        for _ in range(_HEALINGS_MAX):
+        for _ in range(_TRANSFER_ATTEMPTS_MAX):
             view, places = self._fleet.ring
             fleet = self._fleet
-            healing = Healing(fleet.access, places, fleet.next_number(0), fleet.check_members)
+            transfer = Healing(fleet.access, places, fleet.next_number(0), fleet.check_members)
             try:
-                small = healing.find(came_at, goes_on=partial(goes_on, view))
-                if small is None:
-                    members = self._fleet.members  # where all are back, each draws what it drew
-                    self._before = before if {*before} == {*members} else members
+                encoded = transfer.find(own_step, goes_on=partial(is_current, view))
+                if encoded is None:
+                    # The fleet starts from this group's state.  If the same groups are back, keep
+                    # their saved order, so that each goes on with the same shard of the data.
+                    members = self._fleet.members
+                    self._members_at_join = before if {*before} == {*members} else members
                 else:
-                    came_at, self.whole = -1, False
-                    self._server.came(came_at)
-                    tensors, standing = load(small)
-                    self.bytes_healed = healing.fetch(tensors)
-                    self._connection.fetched_bytes += self.bytes_healed
-                    self._before = tuple(standing["members"])
+                    # This rank's state is about to be overwritten.  Step -1 keeps the fleet from
+                    # starting from it, should all donors die before the transfer is complete.
+                    own_step = -1
+                    self.state_intact = False
+                    self._server.came(own_step)
+                    tensors, standing = load(encoded)
+                    self.fetched_bytes = transfer.fetch(tensors)
+                    self._connection.fetched_bytes += self.fetched_bytes
+                    self._members_at_join = tuple(standing["members"])
                     self._gradients.done = standing["passes"]
-                self._formation.require_equal("step", step if small is None else healing.step)
-                self._before = self._formation.members(self._before)
+
+                # Each rank has fetched on its own, so a failure may have left them disagreeing.
+                self._formation.require_equal("step", step if encoded is None else transfer.step)
+                self._members_at_join = self._formation.members(self._members_at_join)
                 self._connection.settle()
-                self.whole = True
-                return small is not None
-            except FleetLeftError:
+                self.state_intact = True
+                return encoded is not None
+            except FleetLeftError:  # a kind of PeerLostError that another attempt can't cure
                 raise
             except PeerLostError:
                 self._fleet.raise_if_over()
@@ -143,189 +195,261 @@ class FleetMember:
         """A number that is equal on all ranks of the group, and new each time that it joins."""
         return self._fleet.access.identity.incarnation
 
-    # ------------------------------------------------------------------ a step
-
-    @property
-    def averaged(self) -> tuple[int, ...]:
-        """The groups whose gradients count in the newest sum; after the last step, those left."""
-        if self._remaining:
-            return self._remaining
-        now = self._gradients.now
-        if now is None or now.outcome is None:
-            return self.members
-        return tuple(member for member in self.members if member in now.before)
+    # ---- one step
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The groups that took part in the newest sum."""
-        now = self._gradients.now
-        if now is None:
-            return self._before
-        return now.before if now.outcome is None else now.op.handle.members
+        """The members of the newest completed round, in ring order."""
+        current = self._gradients.current
+        if current is None:
+            return self._members_at_join
+        return current.before if current.outcome is None else current.op.handle.members
 
     @property
-    def gathering(self) -> bool:
-        """Whether the step takes more backward passes than the one of the body that runs now."""
-        now = self._gradients.now
-        if now is None or now.outcome is None:
-            return now is not None and now.body + 1 < now.plan.passes
-        return now.outcome is Outcome.MORE
+    def averaged(self) -> tuple[int, ...]:
+        """The groups to report to the script as training together.
+
+        Once a round is complete, these are its members without those that have just joined, whose
+        gradients did not count.  While a round is open, they are :attr:`members`.  After
+        :meth:`finish`, they are the groups that were still present.
+        """
+        if self._final_members:
+            return self._final_members
+        current = self._gradients.current
+        if current is None or current.outcome is None:
+            return self.members
+        return tuple(member for member in self.members if member in current.before)
+
+    @property
+    def accumulating(self) -> bool:
+        """Whether the optimizer step needs more backward passes after this loop body's."""
+        current = self._gradients.current
+        if current is None or current.outcome is None:
+            return current is not None and current.body + 1 < current.plan.passes
+        return current.outcome is Outcome.MORE
 
     @property
     def standing(self) -> dict[str, Any]:
-        """What a joining group has to know about the current step."""
+        """What a joining group needs in order to plan the next round as the others do.
+
+        That is :attr:`members`, and how many backward passes of the current optimizer step earlier
+        rounds have summed.  Snapshots store it too.
+        """
         return {"members": list(self.members), "passes": self._gradients.done}
 
     @property
     def ends(self) -> bool:
-        """Whether any group has asked in the newest sum to end the run."""
-        now = self._gradients.now
-        return now is not None and now.outcome is not None and now.ends
+        """Whether the newest round is complete, and some group has asked in it to end the run."""
+        current = self._gradients.current
+        return current is not None and current.outcome is not None and current.ends
+
+    @property
+    def dropped(self) -> bool:
+        """Whether the newest round's sum was discarded, so that this step must change nothing."""
+        current = self._gradients.current
+        return current is not None and current.outcome is Outcome.NOTHING
 
     def begin(
         self, step: int, describe: Describe, *, ends: bool = False
     ) -> tuple[int, int, int] | None:
-        """Open a round at a boundary.  Returns the number of groups that draw samples, this one's
-        index among them, and their total batches; None while gradients are still accumulating.
+        """Open the next round unless one is open, and return how to shard the data for it.
 
-        The groups are the previous sum's members, on which all agree despite later changes.  A
-        group that has just joined draws the first member's batches, which don't count for it.
+        Call this before every loop body, before its batch is drawn.  It blocks while the
+        membership is changing, and while the fleet has too few groups.
+
+        The data is sharded over the members of the *previous* round.  All groups agree on those,
+        even if only some have heard of a later failure.  A group that has just joined is not among
+        them, so it draws the first member's batches, and its gradients are discarded.
+
+        Args:
+            step: the number of completed steps, which must be equal in all groups.
+            describe: returns the state that joining groups may fetch during this round.
+            ends: ask all groups to end the run after this round.
+
+        Returns:
+            The arguments of ``DataPosition.shard_batches``: the number of groups that draw batches,
+            this group's index among them, and how many batches are handed out at a time.  None if
+            the open round goes on, so that the sharding stays as it is.
         """
         self.raise_if_lost()
-        now = self._gradients.now
-        if now is not None and now.outcome is None:
-            now.body = now.passes
+        previous = self._gradients.current
+        if previous is not None and previous.outcome is None:
+            previous.body = previous.passes
             return None
+
         with self._waiting():
             op = self._fleet.open(tag=0)
         self._server.stand(op.op.number, step, *describe())
-        before, own = self.members, self._place.group
-        since = now.op.handle.view if now is not None else self._fleet.view
-        place = before.index(own) if own in before else None
-        done = self._gradients.done
-        plan = self.batch.round(done, len(before), place)
-        self._gradients.now = Gathering(op, step, plan, before, since, ends=ends)
-        if now is not None and now.outcome is Outcome.MORE:  # it is the same step
-            self._gradients.now.gone = now.gone | now.left
+
+        members = self.members
+        own_group = self._place.group
+        view = previous.op.handle.view if previous is not None else self._fleet.view
+        index = members.index(own_group) if own_group in members else None
+        passes_done = self._gradients.done
+        plan = self.batch.round(passes_done, len(members), index)
+        self._gradients.current = Gathering(op, step, plan, members, view, ends=ends)
+        # If the new round continues an optimizer step, remember who has left earlier in that step.
+        if previous is not None and previous.outcome is Outcome.MORE:
+            self._gradients.current.gone = previous.gone | previous.left
+
         constant = self.batch.policy is BatchPolicy.CONSTANT
-        quota = self.batch.accumulate - done if constant else len(before)
-        return len(before), place or 0, quota
+        quota = self.batch.accumulate - passes_done if constant else len(members)
+        return len(members), index or 0, quota
 
-    def end(self) -> tuple[tuple[int, int], ...]:
-        """End a loop body.  Once the sum is known, returns the batches that did not count, each as
-        its group's index and its distance from the newest batch.
+    def before_update(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Check that the gradients are averaged, and stop offering the state to joining groups.
+
+        Call this before each ``optimizer.step()``, with that optimizer's ``parameters``.  It does
+        not communicate: the all-reduce has already ended in the same way for all groups.
+
+        Raises SessionError if the step comes too early or a gradient was not averaged,
+        FleetLeftError if this group has to restart, or what :meth:`raise_if_lost` raises.
         """
-        now = self._gradients.now
-        if now is not None and now.outcome is None and now.passes == now.body:
-            now.skipped = True
-        if now is None or now.outcome is None or now.told:
-            return ()
-        now.told = True
-        return tuple(
-            (place, back)
-            for back in reversed(range(now.plan.passes))
-            for place, one in enumerate(now.before)
-            if now.outcome is Outcome.NOTHING or one not in self.members
-        )
-
-    @property
-    def dropped(self) -> bool:
-        """Whether the step that is under way changes nothing."""
-        now = self._gradients.now
-        return now is not None and now.outcome is Outcome.NOTHING
-
-    def sees_off(self) -> bool:
-        """Whether a group has left gracefully in the averaged step; true only once."""
-        now = self._gradients.now
-        if now is None or now.outcome is None or now.saw_off:
-            return False
-        now.saw_off = True
-        return bool(now.gone | now.left)
-
-    def agree_to_stop(self, own: bool) -> bool:
-        """Whether to stop at this step, as decided by the group's first rank to call it."""
-        now = self._gradients.now
-        assert now is not None
-        return self._formation.first_value(f"stop{now.op.op.number}", str(own)) == str(True)
-
-    def moving(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Check that the gradients are averaged, before the optimizer updates ``parameters``."""
         self.raise_if_lost()
-        now = self._gradients.now
-        if now is not None and now.begun:  # some of its gradients may have left already
+        current = self._gradients.current
+        # A backward pass has begun and never ended.  Some of its buckets may have been sent, and
+        # those can't be taken back.
+        if current is not None and current.begun:
             raise FleetLeftError(
                 "a backward pass was broken off by an error that the script went on after: the "
                 "replica group leaves the fleet and comes back"
             )
-        if now is None or now.outcome in (None, Outcome.MORE):
-            made, passes = (0, 1) if now is None else (now.passes, now.plan.passes)
+        if current is None or current.outcome in (None, Outcome.MORE):
+            made = 0 if current is None else current.passes
+            needed = 1 if current is None else current.plan.passes
             raise SessionError(
-                f"optimizer.step() came after {made} of {passes} backward passes: say "
+                f"optimizer.step() came after {made} of {needed} backward passes: say "
                 "Session(accumulate=…) how many make a step, and step once session.accumulating "
                 "is false (optimizers that take turns, and closures, are not averaged)"
             )
         self._gradients.require_all(parameters)
-        self._gradients.moves = (self._gradients.moves or 0) + 1
+
+        # The next round checks that all groups have made the same number of updates.
+        self._gradients.updates = (self._gradients.updates or 0) + 1
         self._gradients.replays |= in_cuda_graph()
         self._server.move()
 
-    def finish(self, step: int, describe: Describe) -> None:
-        """After the last step, wait some seconds for lost groups to fetch the final state."""
-        now = self._gradients.now
-        op = now.op if now is not None and now.outcome is None else None  # no batch was left for it
-        if now is not None and op is not None and now.skipped:
-            return  # the others may have gradients in it
-        self._fleet.ended_s = time.time()
-        self._end_s = time.monotonic() + _LOOKS * _LOOK_S
-        try:
-            with self._waiting():
-                self._see_off(op, step, describe)
-        except FleetLeftError:  # there is nothing left to do in it
-            if self._fleet.absent_s > _ALONE_S:  # nobody says whether another one is there
-                self._remaining = (self._place.group,)
+    def take_departure(self) -> bool:
+        """Return whether a group has left gracefully during this optimizer step.
 
-    def _see_off(self, op: FleetOp | None, step: int, describe: Describe) -> None:
-        lost: frozenset[int] = frozenset()
-        for _ in range(_LOOKS):
-            self._fleet.wait_for_members(lost, _LOOK_S)
-            op = op or self._fleet.open(tag=0)
-            self._server.stand(op.op.number, step, *describe())
-            self._fleet.add(op, _nothing, last=True)
-            self._remaining = self._fleet.members  # if nobody comes any more
-            op.handle.wait()
-            lost, self._remaining, op = op.handle.lost, op.handle.members, None
-            if not lost:  # equal on all ranks of the group, as the membership may not be
-                return
+        Call this after the round is complete and before the update.  Only the first call for a
+        round can return True, so that a script with several optimizers reacts once.
+        """
+        current = self._gradients.current
+        if current is None or current.outcome is None or current.saw_off:
+            return False
+        current.saw_off = True
+        return bool(current.gone | current.left)
+
+    def agree_to_stop(self, own: bool) -> bool:
+        """Return whether this group stops before the update; ``own`` is this rank's opinion.
+
+        Every rank calls this after :meth:`take_departure` has returned True.  A stop request
+        reaches the ranks at different times, so the first rank to call decides for all.
+        """
+        current = self._gradients.current
+        assert current is not None
+        return self._formation.first_value(f"stop{current.op.op.number}", str(own)) == str(True)
+
+    def end(self) -> tuple[tuple[int, int], ...]:
+        """End a loop body, and return the batches that were drawn but not trained on.
+
+        Call this after every loop body.  Only the first call after a round's completion returns
+        batches: those of the groups that are missing from the sum, or all if it was discarded.
+        Each is a pair for ``DataPosition.give_back``: the index of the group that drew the batch,
+        and the batch's age, where 0 is that group's newest.
+        """
+        current = self._gradients.current
+        if current is not None and current.outcome is None and current.passes == current.body:
+            current.skipped = True
+        if current is None or current.outcome is None or current.told:
+            return ()
+        current.told = True
+        return tuple(
+            (index, age)
+            for age in reversed(range(current.plan.passes))
+            for index, group in enumerate(current.before)
+            if current.outcome is Outcome.NOTHING or group not in self.members
+        )
 
     def raise_if_lost(self) -> None:
-        """Raise the error that ended this rank's part in the fleet, deferred from backward."""
+        """Raise the error, if any, that a gradient hook has stored instead of raising it."""
         error = self._gradients.error
+        # A stop request ends a wait for absent groups with FleetLeftError.  That is no failure.
         if isinstance(error, FleetLeftError) and self._stopping():
-            self._end()  # it waited for others when the stop came
+            self._stop_script()
         if error is not None:
             raise error
 
+    # ---- leaving
+
+    def finish(self, step: int, describe: Describe) -> None:
+        """Wait some seconds for lost groups to return, so that they can fetch the final state.
+
+        Every rank of every group calls this once, after the run's last ``step``.
+        """
+        # A round is still open if begin() was called and the data then had no batch left.
+        current = self._gradients.current
+        open_op = current.op if current is not None and current.outcome is None else None
+        # If a loop body had no backward pass here, the other groups may have put gradients into
+        # that round, which an empty contribution would not match.
+        if current is not None and open_op is not None and current.skipped:
+            return
+
+        self._fleet.ended_s = time.time()
+        self._leave_by_s = time.monotonic() + _FINAL_WAITS * _FINAL_WAIT_S
+        try:
+            with self._waiting():
+                self._serve_final_state(open_op, step, describe)
+        except FleetLeftError:
+            # Training is complete, so losing the fleet is harmless.  But without a coordinator,
+            # this group can't know whether any other is alive, and must not rely on one.
+            if self._fleet.absent_s > _ALONE_S:
+                self._final_members = (self._place.group,)
+
+    def _serve_final_state(self, op: FleetOp | None, step: int, describe: Describe) -> None:
+        """Run empty rounds, in which returning groups fetch the state, until no group is lost.
+
+        ``op`` is the all-reduce of a round that is already open, if there is one.
+        """
+        lost: frozenset[int] = frozenset()
+        for _ in range(_FINAL_WAITS):
+            self._fleet.wait_for_members(lost, _FINAL_WAIT_S)
+            op = op or self._fleet.open(tag=0)
+            self._server.stand(op.op.number, step, *describe())
+            self._fleet.add(op, _empty_all_reduce, last=True)
+            self._final_members = self._fleet.members  # in case the wait raises
+            op.handle.wait()
+
+            # The handle is equal on all ranks of this group, so they leave the loop together.
+            # The fleet's current membership need not be.
+            lost = op.handle.lost
+            self._final_members = op.handle.members
+            op = None
+            if not lost:
+                return
+
     def close(self) -> None:
-        """Leave in order."""
+        """Remove the gradient hooks and leave the fleet: gracefully, unless a round has failed."""
         self._gradients.close()
-        now = self._gradients.now
-        if now is not None and now.outcome is None:
-            self._fleet.take_back(now.op)
+        current = self._gradients.current
+        if current is not None and current.outcome is None:
+            self._fleet.take_back(current.op)
         self._connection.close(_LEAVE_S if self._gradients.error is None else None)
 
 
-def _nothing(_rank: int, _ranks: int) -> Work:
-    """An empty all-reduce, which serves as a barrier."""
+def _empty_all_reduce(_rank: int, _ranks: int) -> Work:
+    """Return an all-reduce of no elements, which serves as a barrier."""
     empty = memoryview(bytearray())
-    how = Arithmetic(Reduction.SUM, torch.float32)
-    return Work(Kind.ALL_REDUCE, 0, how.dtype.itemsize, empty, empty, how)
+    arithmetic = Arithmetic(Reduction.SUM, torch.float32)
+    return Work(Kind.ALL_REDUCE, 0, arithmetic.dtype.itemsize, empty, empty, arithmetic)
 
 
 def parameters_of(optimizers: Mapping[str, torch.optim.Optimizer]) -> list[torch.Tensor]:
-    """What the optimizers change, once each."""
-    found: dict[int, torch.Tensor] = {}
+    """Return the optimizers' parameters in order, without duplicates."""
+    by_id: dict[int, torch.Tensor] = {}
     for optimizer in optimizers.values():
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                found.setdefault(id(parameter), parameter)
-    return list(found.values())
+                by_id.setdefault(id(parameter), parameter)
+    return list(by_id.values())

@@ -1,4 +1,9 @@
-"""Whether this rank is one of a fleet, and which."""
+"""Turns the launch's configuration and the Session's objects into what a rank joins a fleet with.
+
+That is a ``FleetPlace``, which says where the rank belongs, and the *matching settings*: pairs of a
+name and a value that must be equal in all replica groups.  The coordinator refuses a group whose
+pairs differ, and shows the names to the user.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +27,9 @@ from ftrain.runtime.step.batch import Batch
 
 
 def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlace | None:
-    """The rank's place in a fleet; None: there is none, and gradients stay this group's own.
+    """Return this rank's place in its fleet, or None if the launch has no replica groups.
 
-    Raises SessionError when script and launch do not mean the same.
+    ``replicas`` is the Session's argument.  Raises SessionError if it contradicts the launch.
     """
     context = environment.context
     fleet = context.config.fleet if context is not None else None
@@ -45,11 +50,15 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
             'the launch has diloco settings, which Session(replicas="sync") would ignore: pass '
             'replicas="diloco", or leave them out'
         )
-    width = 1 if environment.config.diloco.mixed else environment.world_size
+
+    # A group's size is part of the fleet's name, so that groups whose shards differ can't connect.
+    # With mixed sizes, only rank 0 of each group connects.
+    connected_ranks = 1 if environment.config.diloco.mixed else environment.world_size
     checkpoint = environment.config.checkpoint
+    checkpoint_dir = checkpoint.dir or f"{context.run_dir}/checkpoints"
     return FleetPlace(
         coordinator=fleet.coordinator,
-        run_id=run_of(fleet.run_id, width),
+        run_id=run_of(fleet.run_id, connected_ranks),
         secret=bytes.fromhex(context.secret),
         group=fleet.group,
         rank=environment.rank,
@@ -67,7 +76,7 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
         telemetry_fd=context.telemetry_fd,
         restarted=context.formation.restarts > 0 and context.formation.restore.version is not None,
         run_dir=context.run_dir,
-        checkpoint_dir=(checkpoint.dir or f"{context.run_dir}/checkpoints") * checkpoint.enabled,
+        checkpoint_dir=checkpoint_dir if checkpoint.enabled else "",
     )
 
 
@@ -83,15 +92,19 @@ def fleet_member(
     end: Callable[[], None],
     step: Callable[[], int] = lambda: -1,
 ) -> FleetMember:
-    """Create the member, which has yet to join; ``terms``: more settings that must match."""
+    """Create the :class:`FleetMember` that averages the optimizers' gradients; it has yet to join.
+
+    ``terms`` holds the caller's matching settings, to which those of the batch and the optimizers
+    are added.  See :class:`FleetMember` for the other arguments.
+    """
     parameters = parameters_of(optimizers)
-    alike = matching_settings_of(batch, optimizers, parameters, terms)
+    settings = matching_settings_of(batch, optimizers, parameters, terms)
     return FleetMember(
         place,
         parameters,
         modules,
         batch,
-        alike,
+        settings,
         waiting,
         rates=lambda: rates_of(optimizers),
         stopping=stopping,
@@ -106,13 +119,17 @@ def matching_settings_of(
     parameters: Sequence[torch.Tensor],
     more: Mapping[str, object],
 ) -> MatchingSettings:
-    """What has to be equal in all replica groups, for sums and steps to mean the same."""
-    kinds = Counter(type(one).__name__ for one in optimizers.values())
-    terms = {
+    """Return the matching settings: those in ``more``, and what both strategies need to be equal.
+
+    ``parameters`` are the trained ones, whose total number of elements must match.
+    """
+    # Counting the optimizers by class keeps the text short, even with one for each parameter.
+    kinds = Counter(type(optimizer).__name__ for optimizer in optimizers.values())
+    settings = {
         **more,
         "accumulate": batch.accumulate,
         "batch_policy": batch.policy,
         "the optimizer": ", ".join(f"{n} {name}" if n > 1 else name for name, n in kinds.items()),
-        "the number of trained parameters": sum(one.numel() for one in parameters),
+        "the number of trained parameters": sum(parameter.numel() for parameter in parameters),
     }
-    return tuple((name, str(value)) for name, value in terms.items())
+    return tuple((name, str(value)) for name, value in settings.items())

@@ -1,8 +1,12 @@
-"""Where this rank stands, for others that come to the fleet and need its state.
+"""The donor's side of a state transfer: offers this rank's live state to groups that join.
 
-From the boundary of a step until the step's average is over no parameter changes, and the average
-needs the newcomer: so what is read from live tensors in between is the state at the boundary.  That
-is offered under the number of the average.
+The state is not copied.  From a step boundary until that step's all-reduce is complete, no
+parameter changes, and the all-reduce can't complete without the joining group.  So the live tensors
+hold the boundary's state for as long as that group reads them.  The state is offered under the
+all-reduce's number, which the joining group knows as that of its first collective.
+
+``healing.py`` is the joining side.  DiLoCo offers only a status in this way, and serves its tensors
+through :attr:`Standing.find_other`.
 """
 
 from __future__ import annotations
@@ -17,36 +21,45 @@ from ftrain.comms.fleet.protocol.state_messages import StateAnswer
 from ftrain.comms.fleet.state_server import Find, StateServer
 from ftrain.comms.fleet.state_snapshot import Snapshot
 
-_IDLE_S = 30.0
-_WAIT_S = 0.5  # for a boundary, and until it is read, before the newcomer is told to ask again
+_IDLE_S = 30.0  # the server closes a connection that is silent for so long
+# A request waits so long for this rank to reach the boundary, and again for the state to be hashed.
+# After that, the joining rank is told that there is nothing yet, and asks again.
+_WAIT_S = 0.5
 
 
 @dataclass(slots=True)
-class _Boundary:
-    """The state at one step boundary.  It is read when the first joining rank asks."""
+class _Offer:
+    """The state at one step boundary.  It is hashed only when the first joining rank asks."""
 
-    op: int
+    op: int  # the number of the collective that follows the boundary
     step: int
     tensors: tuple[StateTensor, ...]
-    small: bytes
-    updated: StreamEvents  # after the kernels that produce this state
-    storages: list[object]  # a newcomer needs this state even if the script offloads it meanwhile
-    reader: threading.Thread | None = None
-    snapshot: Snapshot | None = None
+    other_state: bytes  # everything but the tensors, encoded
+    updated: StreamEvents  # recorded after the kernels that produce this state
+    storages: list[object]  # keep the memory alive, even if the script offloads a tensor meanwhile
+    hasher: threading.Thread | None = None
+    snapshot: Snapshot | None = None  # the live tensors with their hashes, once `hasher` is done
 
 
 class Standing:
-    """Gives this rank's state to others of its lane, from threads of its own."""
+    """Serves this rank's state to the same-numbered ranks of joining groups.
+
+    ``FleetConnection`` owns it.  A rank calls :meth:`came` before it joins, and :meth:`settle` once
+    it has the fleet's state.  In each step it then calls :meth:`stand` to begin an offer, and
+    :meth:`move` to end it.  The state server's threads answer the requests.
+    """
 
     def __init__(self, access: Access) -> None:
-        self._changed = threading.Condition()
-        self._here: _Boundary | None = None
-        self._newest = -1  # average that this rank has come to
-        self._came_at = 0
-        self._settled = False
+        self._changed = threading.Condition()  # guards the next five fields
+        self._offer: _Offer | None = None
+        self._newest_op = -1  # of any offer so far
+        self._joining_step = 0  # the argument of came()
+        self._settled = False  # this rank has the fleet's state
         self._closed = False
+
         self._gpu = rank_gpu() if cuda_in_use() else None
-        self.find_other: Find = lambda name: None  # serves the names that are not numbers
+        # Answers requests for names that are not a collective's number.  DiLoCo replaces it.
+        self.find_other: Find = lambda name: None
         self._server = StateServer(access, self._find, _IDLE_S)
         self.address = self._server.address
 
@@ -56,72 +69,91 @@ class Standing:
         return self._server.sent_bytes
 
     def came(self, step: int) -> None:
-        """Announce that this rank is joining with the state of ``step``; -1: an incomplete one."""
+        """Set the step that this rank reports while it is joining; -1 if its state is incomplete.
+
+        If all groups are joining, they compare these steps to choose the state to start from.
+        """
         with self._changed:
-            self._came_at = step
+            self._joining_step = step
 
     def settle(self) -> None:
-        """This rank has the fleet's state."""
+        """Note that this rank has the fleet's state, so that it answers as a donor from now on."""
         with self._changed:
             self._settled = True
             self._changed.notify_all()
 
     def stand(self, op: int, step: int, tensors: tuple[StateTensor, ...], small: bytes) -> None:
-        """This rank has come to a boundary."""
+        """Offer the state at a step boundary, until :meth:`move` or the next call.
+
+        Args:
+            op: the number of the collective that follows the boundary.
+            step: the number of completed steps.
+            tensors: the live tensors, which must not change during the offer.
+            small: all other state, encoded.
+        """
         updated = StreamEvents(gpus_of(tensors) if self._gpu else ())
         storages: list[object] = [storage() for storage in storages_of(tensors)]
         with self._changed:
-            self._here, self._newest = _Boundary(op, step, tensors, small, updated, storages), op
+            self._offer = _Offer(op, step, tensors, small, updated, storages)
+            self._newest_op = op
             self._changed.notify_all()
 
     def move(self) -> None:
-        """Parameters are about to change."""
+        """Withdraw the offer.  Call this before an optimizer changes the parameters."""
         with self._changed:
-            self._here = None
+            self._offer = None
 
     def close(self) -> None:
-        """Stop serving state."""
+        """Stop the server, and wait for the thread that hashes the offered state, if any."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
-            reader = self._here.reader if self._here is not None else None
+            hasher = self._offer.hasher if self._offer is not None else None
         self._server.close()
-        if reader is not None:
-            reader.join()
+        if hasher is not None:
+            hasher.join()
 
-    # ------------------------------------------------------------ inside
+    # ---- in other threads
 
     def _find(self, name: str) -> Snapshot | StateAnswer | None:
-        """The state at the boundary before an average, if this rank comes there soon."""
-        if self._gpu is not None:  # this thread goes on to read what it finds
+        """Answer a request for the state called ``name``; the server's threads call this.
+
+        Returns the state; or an answer with ``new=True`` if this rank is still joining itself; or
+        None if it does not offer that state at present.
+        """
+        # The calling thread goes on to read the tensors, so it needs this rank's GPU.
+        if self._gpu is not None:
             use_in_thread(self._gpu)
         if not name.isdecimal():
             return self.find_other(name) if self._settled else StateAnswer(found=False, new=True)
+
         op = int(name)
         with self._changed:
             self._changed.wait_for(
-                lambda: self._closed or not self._settled or self._newest >= op, _WAIT_S
+                lambda: self._closed or not self._settled or self._newest_op >= op, _WAIT_S
             )
             if not self._settled:
-                return StateAnswer(found=False, revision=self._came_at, new=True)
-            here = self._here
-            if here is None or here.op != op:
+                return StateAnswer(found=False, revision=self._joining_step, new=True)
+            offer = self._offer
+            if offer is None or offer.op != op:
                 return None
-            if here.reader is None:
-                here.reader = threading.Thread(target=self._read, args=(here,), daemon=True)
-                here.reader.start()
-            self._changed.wait_for(
-                lambda: self._closed or here.snapshot or self._here is not here, _WAIT_S
-            )
-            return here.snapshot if self._here is here else None
 
-    def _read(self, here: _Boundary) -> None:
-        """Hash everything, which may take longer than a newcomer waits for an answer."""
+            if offer.hasher is None:
+                offer.hasher = threading.Thread(target=self._read, args=(offer,), daemon=True)
+                offer.hasher.start()
+            self._changed.wait_for(
+                lambda: self._closed or offer.snapshot or self._offer is not offer, _WAIT_S
+            )
+            # If the offer was withdrawn meanwhile, the hashes may be a mix of two steps.
+            return offer.snapshot if self._offer is offer else None
+
+    def _read(self, offer: _Offer) -> None:
+        """Hash the offered tensors, in a thread of its own, since that may outlast a request."""
         if self._gpu is not None:
             use_in_thread(self._gpu)
-        here.updated.synchronize()  # the script's stream need not be this thread's
-        live = {tensor.name: tensor.tensor for tensor in here.tensors}
-        snapshot = Snapshot(live, here.step, small=here.small)
-        with self._changed:  # what was read is of one step only if `here` is still where it stands
-            here.snapshot = snapshot
+        offer.updated.synchronize()  # the script's stream need not be this thread's
+        live = {tensor.name: tensor.tensor for tensor in offer.tensors}
+        snapshot = Snapshot(live, offer.step, small=offer.other_state)
+        with self._changed:
+            offer.snapshot = snapshot
             self._changed.notify_all()

@@ -49,7 +49,7 @@ def run(script: Script, batch: Batch = Batch()) -> list[object]:  # noqa: B008
 def moved(
     member: FleetMember, model: torch.nn.Module, optimizer: torch.optim.Optimizer
 ) -> list[float]:
-    member.moving(model.parameters())
+    member.before_update(model.parameters())
     found = [float(p.grad.sum()) for p in model.parameters() if p.grad is not None]
     optimizer.step()
     optimizer.zero_grad()
@@ -108,7 +108,7 @@ def test_a_backward_that_broke_off_is_not_averaged() -> None:
             second(Breaks.apply(first(torch.ones(2, 4)))).sum().backward()
         model(torch.ones(1, 4)).sum().backward()
         with pytest.raises(FleetLeftError, match="broken off"):
-            member.moving(model.parameters())
+            member.before_update(model.parameters())
         return None
 
     run(script)
@@ -120,7 +120,7 @@ def test_what_is_not_averaged_is_not_applied() -> None:
         member.begin(0, lambda: ((), b""))
         (model[1](model[0](torch.ones(1, 4))) * model.extra).sum().backward()
         with pytest.raises(SessionError, match="frozen"):
-            member.moving(model.parameters())
+            member.before_update(model.parameters())
         return None
 
     run(script)
@@ -134,7 +134,7 @@ def test_nested_backward_passes_are_told_of() -> None:
             inputs = checkpoint(layer, inputs, use_reentrant=True)
         inputs.sum().backward()
         with pytest.raises(SessionError, match="use_reentrant=False"):
-            member.moving(model.parameters())
+            member.before_update(model.parameters())
         return None
 
     run(script)

@@ -26,7 +26,7 @@ class Group:
         self.weight = torch.full((1000,), value, requires_grad=True)
         place = FleetPlace(coordinator.address, "run", SECRET, group, join_timeout_s=20)
         self.member = FleetMember(place, [self.weight])
-        self.healed = False
+        self.fetched = False
         self.step = 0
         self.lease: tuple[int, int, int] | None = None
         self._thread: threading.Thread | None = None
@@ -40,7 +40,7 @@ class Group:
             self.step, standing = json.loads(small)
             return self.state()[0], standing
 
-        self.healed = self.member.join(self.step, load, print)
+        self.fetched = self.member.join(self.step, load, print)
         self.lease = self.member.begin(self.step, self.state)
 
     def finish(self) -> None:
@@ -80,7 +80,7 @@ def test_who_was_lost_gets_the_state_that_the_others_end_with() -> None:
         until(lambda: stays.member._fleet.members == (0,), "the loss")
         again = Group(coordinator, 1, 5.0)
         again.come()
-        assert again.healed
+        assert again.fetched
         assert torch.equal(again.weight, stays.weight)
         again.finish()
         stays.wait()
@@ -89,7 +89,7 @@ def test_who_was_lost_gets_the_state_that_the_others_end_with() -> None:
 def test_who_does_not_come_back_is_not_waited_for_for_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(members_of_a_fleet, "_LOOKS", 3)
+    monkeypatch.setattr(members_of_a_fleet, "_FINAL_WAITS", 3)
     with groups(2) as (_, (stays, dies)):
         assert stays.member.averaged == (0, 1)
         stays.begin(stays.finish)
@@ -133,7 +133,7 @@ def test_a_group_that_makes_one_average_fewer_takes_nothing_from_the_others() ->
 def test_the_last_one_says_that_the_run_has_ended_though_too_few_are_there_to_go_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(members_of_a_fleet, "_LOOKS", 3)
+    monkeypatch.setattr(members_of_a_fleet, "_FINAL_WAITS", 3)
     with groups(2, members_min=2) as (coordinator, (stays, dies)):
         stays.begin(stays.finish)
         dies.member._fleet.close()
@@ -148,7 +148,7 @@ def test_the_last_one_says_that_the_run_has_ended_though_too_few_are_there_to_go
 def test_nobody_waits_for_ever_behind_the_last_step_for_a_coordinator_that_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(members_of_a_fleet, "_LOOKS", 3)
+    monkeypatch.setattr(members_of_a_fleet, "_FINAL_WAITS", 3)
     monkeypatch.setattr(members_of_a_fleet, "FleetSettings", partial(FleetSettings, alone_s=1))
     with groups(2) as (coordinator, (stays, dies)):
         coordinator.stop()

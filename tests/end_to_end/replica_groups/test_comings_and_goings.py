@@ -61,7 +61,7 @@ def test_twenty_joins_and_leaves(
             kill_until_back(fleet, rng.choice([0, 1, *(guest.number for guest in guests)]))
     for guest in guests:
         guest.leave()
-    fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 10)  # what those had drawn is dealt out
+    fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 10)  # their batches are sharded anew
     fleet.process.send_signal(signal.SIGTERM)
     shown = fleet.finish()
     assert fleet.process.returncode in (0, 75), shown

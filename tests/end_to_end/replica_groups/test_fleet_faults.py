@@ -52,7 +52,7 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
 
 
 @pytest.mark.end_to_end
-def test_who_is_healed_twice_in_one_incident_has_recomputed_nothing(tmp_path: Path) -> None:
+def test_two_state_transfers_in_one_incident_recompute_nothing(tmp_path: Path) -> None:
     """It loses its memory, and dies again in its first step."""
     faults = "faults.schedule=[{kind:node,at_step:20,group:1}]"
     script = ("--small", "--steps", "45", "--pause", "0.02", "--groups", "2")

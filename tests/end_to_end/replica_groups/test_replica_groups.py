@@ -117,8 +117,8 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
     before, taken = next(pair for pair in itertools.pairwise(after) if len(pair[1]) == 600)
     assert max(before.values()) == 1, "a sample was averaged twice"
     assert sum(taken.values()) <= 600 + 3 * 4  # the epoch's last batches are padded
-    healed = [len(row["members"]) for row in fleet.rows(2) if row["step"] > 45]
-    assert healed[1:] == [3] * (len(healed) - 1)  # its first gradients are made in vain
+    sizes = [len(row["members"]) for row in fleet.rows(2) if row["step"] > 45]
+    assert sizes[1:] == [3] * (len(sizes) - 1)  # its first gradients are made in vain
 
 
 @pytest.mark.end_to_end
@@ -135,7 +135,7 @@ def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path)
         assert again == 15
 
 
-HEALING = {
+TRANSFER_FAULTS = {
     "one of each": ["--die", "any:0:giving", "--die", "1:0:getting", "--stop", "1"],
     "both are killed": ["--die", "0:0:giving", "--die", "2:0:giving"],
 }
@@ -145,11 +145,11 @@ HEALING = {
 @pytest.mark.parametrize("what", ["one of each", pytest.param("both are killed", marks=SOAK)])
 def test_something_happens_while_a_newcomer_gets_the_state(tmp_path: Path, what: str) -> None:
     """It was lost with a bucket on its way.  Donors are killed; it is killed or stands still."""
-    script = ["--steps", "18", "--groups", "3", "--die", "1:2:grad1", *HEALING[what]]
+    script = ["--steps", "18", "--groups", "3", "--die", "1:2:grad1", *TRANSFER_FAULTS[what]]
     fleet = Fleet(tmp_path, 3, *script)
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
-    died = [word for word in HEALING[what] if ":" in word]
+    died = [word for word in TRANSFER_FAULTS[what] if ":" in word]
     assert all(Path(f"{fleet.out}-died-{death}").exists() for death in died)
     if what != "both are killed":  # else a step may have been made twice
         fleet.require_agreement(18)

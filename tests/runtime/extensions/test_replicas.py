@@ -158,10 +158,10 @@ def test_two_groups_draw_apart_and_in_the_same_order_as_one() -> None:
 def test_many_optimizers_are_told_in_few_words() -> None:
     tensors = parameters(*[1] * 200)
     optimizers = {str(n): torch.optim.AdamW([one]) for n, one in enumerate(tensors)}
-    terms = dict(matching_settings_of(Batch(), optimizers, tensors, {}))
-    assert terms["the optimizer"] == "200 AdamW"
+    settings = dict(matching_settings_of(Batch(), optimizers, tensors, {}))
+    assert settings["the optimizer"] == "200 AdamW"
 
 
-def test_groups_that_would_deal_out_another_epoch_are_found() -> None:
+def test_groups_that_would_shard_another_epoch_are_found() -> None:
     found = Groups(shuffle=True, drop_last=False).position().matching_settings()
     assert found == {"the batch size": BATCH, "the number of samples": SAMPLES}

@@ -62,7 +62,7 @@ class Deaths:
         return not self.due or any(self._out.parent.glob(f"{self._out.name}-died-*"))
 
 
-def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
+def watch_transfers(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
     """Let the faults in the middle of a transfer come about."""
     send, receive = BlockingChannel.send_data, BlockingChannel.receive_into
     sent = received = 0
@@ -134,7 +134,7 @@ def main() -> None:
     while Path(f"{options.out}-{group}-away").exists():
         time.sleep(0.05)
     deaths = Deaths(options.die, group, options.out)
-    watch_healing(deaths, options.stop == group, options.dark == group)
+    watch_transfers(deaths, options.stop == group, options.dark == group)
     torch.manual_seed(group)  # they begin with different weights: the fleet has to see to that
     model = build(64 if options.small else WIDTH)
     average, teacher = copy.deepcopy(model[-1]), copy.deepcopy(model[-1]).requires_grad_(False)
