@@ -34,8 +34,8 @@ MUTANTS = {
     "a wait outlasts its exchange": (
         Attendance,
         "concluded",
-        "False, None",
-        "False, self.awaited_s",
+        "self.awaited_s = None",
+        "pass",
         0,
     ),
     "each poll renews the grace": (Attendance, "undecided", "self.awaited_s is None", "True", 0),

@@ -1,4 +1,21 @@
-"""Runs exchanges on the fleet, and tells joining groups about the newest one."""
+"""Runs the collectives of DiLoCo's exchanges, and tells joining groups about the newest exchange.
+
+An exchange takes these steps on every rank that is connected to the fleet:
+
+1. A *poll* all-gathers a ``Header`` from each group.  With ``diloco.own_pace``, polls are repeated
+   until no group answers that it is still training.
+2. Each group checks that it is at the same exchange, with the same outer weights, as the majority.
+   A group that is not raises an error, and so drops out before the sum.
+3. One operation sums the contributions, and gathers which joining groups ask for admission.
+4. Each group derives the ``Record`` from the headers of the groups that are in that sum.
+
+If a group dies in step 1 or 3, the fleet completes the collective or repeats it among the
+survivors.  The sum goes into a separate buffer, so a repeat finds the contribution unchanged.
+
+A poll and its sum form one *fleet round* (``Fleet.begin_round``), which is unrelated to a round of
+inner steps.  Groups can join only between fleet rounds, so every group in a sum has sent a header.
+A fleet round's *number* is that of its first collective.
+"""
 
 from __future__ import annotations
 
@@ -34,45 +51,61 @@ from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
 )
 
 _T = TypeVar("_T")
-_HEADER_BYTES = 256
+_HEADER_BYTES = 256  # a header is a JSON array, padded with spaces to this length
 _SUM = Arithmetic(Reduction.SUM, torch.float32)
-LOOK_S = 0.005  # between looks at whether another group has begun a poll
-_POLL_AGAIN_S = 1.0  # of a joining group, which notices failures only in a poll
+LOOK_S = 0.005  # the time between checks of whether another group has begun a poll
+# A joining group polls again after so long even if no other does, since it notices a failure only
+# inside a collective.
+_POLL_AGAIN_S = 1.0
 
 Piece = tuple[torch.Tensor, torch.Tensor]
-"""Outer weights and momentum."""
+"""The outer weights and the outer momentum of a fragment, or of a slice of it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Poll:
-    """The headers that were gathered in the fleet's round ``number``."""
+    """The result of one all-gather of headers."""
 
-    number: int
-    own: Header
-    headers: dict[int, Header]
+    number: int  # of its fleet round
+    own: Header  # this group's header as it was sent, with all fields filled in
+    headers: dict[int, Header]  # by group, including this one
 
 
 class Exchanger:
     """One rank's side of the exchanges, of which one runs at a time.
 
-    ``paced_steps``: a round's steps, if each group trains as many of them as it can; else 0.
+    ``DilocoLink`` owns it.  A background thread usually runs the exchange.  The training thread
+    later calls :meth:`apply` or :meth:`catch_up`, and the state server's threads call :meth:`copy`.
+
+    Args:
+        connection: this rank's connection to the fleet.
+        outer: the outer state, with the buffers for the contribution and the sum.
+        own: this group's batch size and samples per step, for its headers.
+        paced_steps: with ``diloco.own_pace``, the optimizer steps of a round; otherwise 0.
     """
 
     def __init__(
         self, connection: FleetConnection, outer: OuterState, own: Trainer, paced_steps: int = 0
     ) -> None:
-        self.connection, self.outer, self._own = connection, outer, own
-        self._fleet, self._paced_steps = connection.fleet, paced_steps
-        self.record = Record()  # of the newest exchange of tensors that is complete
-        self.closed = False
-        self._unapplied: Record | None = None  # whose sum is not in the outer state yet
-        # Fragments after the exchanges that the training loop has missed.  They are copies, because
-        # that loop may take a snapshot of the outer state at any time.
+        self.connection = connection
+        self.outer = outer
+        self._own = own
+        self._fleet = connection.fleet
+        self._paced_steps = paced_steps
+        self.closed = False  # the link sets it, so that no further collective begins
+
+        # The lock keeps the outer state consistent with the next three fields, for copy().
+        self._lock = threading.Lock()
+        # The newest complete exchange of tensors; before the first, the fleet's first roll call.
+        self.record = Record()
+        # An exchange whose sum has arrived, but whose outer step awaits the merge.
+        self._unapplied: Record | None = None
+        # By fragment, the outer state after the exchanges that the training loop was late for.
+        # These are copies, because that loop may take a snapshot of the outer state at any time.
         self._ahead: dict[int, Piece] = {}
-        self._lock = threading.Lock()  # keeps the outer state and those three consistent
 
     def announce(self, *, forming: bool = False) -> None:
-        """Offer :attr:`record` to groups that enter with the next round.
+        """Offer :attr:`record` to the groups that join with the next fleet round.
 
         ``forming``: that round is the roll call of a new fleet, which waits for their transfers.
         """
@@ -80,63 +113,89 @@ class Exchanger:
         self.connection.server.stand(self._fleet.next_number(), self.record.count, (), status)
 
     def run(self, header: Header, ready: Callable[[int], bool] = lambda number: False) -> Record:
-        """:meth:`poll` until the next exchange begins, and :meth:`complete` it."""
-        while not is_decided((poll := self.poll(header)).headers):
+        """Run a whole exchange: :meth:`poll` until it is decided, and then :meth:`complete` it."""
+        while True:
+            poll = self.poll(header)
+            if is_decided(poll.headers):
+                return self.complete(poll, ready)
+
+            # Wait until another group begins the next poll.
             until_s = time.monotonic() + _POLL_AGAIN_S
             while not (self._fleet.is_awaited() or self.closed) and time.monotonic() < until_s:
                 time.sleep(LOOK_S)  # the ring does not notify of operations that have not begun
-        return self.complete(poll, ready)
 
     def poll(self, header: Header) -> Poll:
-        """Gather the headers.  If they are final, :meth:`complete` has to follow."""
-        number, own = self._fleet.next_number(), self._own
+        """All-gather the groups' headers; this blocks until every group has sent one.
+
+        If ``is_decided`` holds for the result, the caller must go on with :meth:`complete`.
+        """
+        number = self._fleet.next_number()
+        own = self._own
         header = replace(header, history=self.record.history, batch=own.batch, samples=own.samples)
+        # A header that is sent again keeps its digest, which saves hashing the weights again.
         if header.purpose in (Purpose.STEP, Purpose.FINAL):
             header = replace(header, digest=header.digest or self.outer.digest(header.fragment))
-        first = _Gather(memoryview(msgspec.json.encode(astuple(header)).ljust(_HEADER_BYTES)))
-        found = first.by_group(self._collective([first]))
-        poll = Poll(number, header, {group: _decoded(data) for group, data in found.items()})
-        if not is_decided(poll.headers):
+
+        gather = _Gather(memoryview(msgspec.json.encode(astuple(header)).ljust(_HEADER_BYTES)))
+        encoded = gather.by_group(self._collective([gather]))
+        headers = {group: _decode_header(data) for group, data in encoded.items()}
+        if not is_decided(headers):
             self._next_round()
-        return poll
+        return Poll(number, header, headers)
 
     def complete(self, poll: Poll, ready: Callable[[int], bool] = lambda number: False) -> Record:
-        """Take part in the exchange; its sum is then in ``outer.total``, unless this group is late.
+        """Sum the contributions after a decided ``poll``, and return the exchange's record.
 
-        ``ready``: whether this joining group asks for admission in the round with that number.
-        Raises FleetLeftError if this group has to restart.
+        The sum is then in ``outer.total``, and the outer state is unchanged.  A late group instead
+        applies the sum at once, to a copy that :meth:`catch_up` takes over.  A joining group passes
+        ``ready``, which gets the fleet round's number and says whether to ask for admission in it.
+
+        Raises FleetLeftError if this group has to restart, and SessionError if the groups are at
+        different steps.
         """
-        outer, purpose, headers = self.outer, poll.own.purpose, poll.headers
-        elected = _checked(poll.own, elect(headers))
-        flags, index = _Gather(memoryview(bytes([ready(poll.number)]))), elected.fragment
-        source, total = outer.contribution(index), outer.total(index)
+        outer = self.outer
+        purpose = poll.own.purpose
+        headers = poll.headers
+        elected = _check_elected(poll.own, elect(headers))
+        ready_flags = _Gather(memoryview(bytes([ready(poll.number)])))
+        index = elected.fragment
+        source = outer.contribution(index)
+        total = outer.total(index)
+
         if elected.purpose is Purpose.ROLL_CALL:
-            handle = self._collective([flags])
+            handle = self._collective([ready_flags])
         else:
-            if purpose is Purpose.LATE:  # the training loop may still need those two
-                source, total = torch.zeros_like(source), torch.zeros_like(source)
-            handle = self._sum(index, source, total, flags)
+            # A late group's training loop may still be using the two buffers.
+            if purpose is Purpose.LATE:
+                source = torch.zeros_like(source)
+                total = torch.zeros_like(source)
+            handle = self._sum(index, source, total, ready_flags)
+
+        # A group that has died since the poll counts only if its contribution is in the sum.
         survivors = {group: headers[group] for group in handle.members}
-        asking = [group for group, flag in flags.by_group(handle).items() if flag[0]]
-        record = conclude(self.record, elected, survivors, asking, handle.lost, poll.number)
+        ready_groups = [group for group, flag in ready_flags.by_group(handle).items() if flag[0]]
+        record = conclude(self.record, elected, survivors, ready_groups, handle.lost, poll.number)
         if self._paced_steps:
             record = planned(rescaled(record, survivors), self.record, survivors, self._paced_steps)
+
         with self._lock:
             if record.purpose is not Purpose.ROLL_CALL:
                 self.record = record
                 if purpose is Purpose.LATE:
                     piece = self._ahead.get(index) or self._copy(index, slice(None))
-                    outer.step(record, *self._ahead.setdefault(index, piece), total)
+                    self._ahead[index] = piece
+                    outer.step(record, *piece, total)
                 elif purpose.contributes:
                     self._unapplied = record
-            elif not self.record.roster:
+            elif not self.record.roster:  # a new run gets its first roster from a roll call
                 self.record = record
         self._next_round()
         return record
 
     def apply(self) -> None:
-        """Take the outer step of the newest exchange that this group has contributed to."""
-        outer, record = self.outer, self._unapplied
+        """At a merge, take the outer step of the exchange that this group has contributed to."""
+        outer = self.outer
+        record = self._unapplied
         assert record is not None
         index = record.fragment
         with self._lock:
@@ -144,35 +203,52 @@ class Exchanger:
             self._unapplied = None
 
     def catch_up(self, index: int) -> None:
-        """Take a fragment's outer steps that this group was late for."""
+        """At a merge, take over all outer steps of fragment ``index`` that this group missed."""
         with self._lock:
-            if (piece := self._ahead.pop(index, None)) is not None:
+            piece = self._ahead.pop(index, None)
+            if piece is not None:
                 self.outer.replace(index, *piece)
 
     def copy(self, index: int, span: slice) -> tuple[Record, torch.Tensor, torch.Tensor]:
-        """A piece of the outer weights and momentum as of the newest exchange; for any thread."""
+        """Return the newest record, and a slice of a fragment's weights and momentum after it.
+
+        Any thread may call this.  The tensors are copies, and include that exchange's outer step
+        even if this group has not merged it yet.
+        """
         with self._lock:
             return self.record, *self._copy(index, span)
 
     def _copy(self, index: int, span: slice) -> Piece:
-        outer, record = self.outer, self._unapplied
+        """Return the tensors of :meth:`copy`.  The caller holds the lock."""
+        outer = self.outer
+        unapplied = self._unapplied
         whole = self._ahead.get(index) or (outer.weights[index], outer.momentum[index])
-        weights, momentum = (one[span].clone() for one in whole)
-        if index not in self._ahead and record is not None and record.fragment == index:
-            outer.step(record, weights, momentum, outer.total(index)[span])
+        weights, momentum = (tensor[span].clone() for tensor in whole)
+        # A fragment in `_ahead` got the unapplied step when it was first copied.
+        if index not in self._ahead and unapplied is not None and unapplied.fragment == index:
+            outer.step(unapplied, weights, momentum, outer.total(index)[span])
         return weights, momentum
 
     def _next_round(self) -> None:
+        """Begin the next fleet round, with which waiting groups may join."""
         self._fleet.begin_round()
         self.announce()
 
     def _sum(self, index: int, own: torch.Tensor, out: torch.Tensor, flags: Make) -> FleetHandle:
-        outer, sections = self.outer, self.outer.fragments[index].sections
-        sources, totals = (torch.split(flat, sections) for flat in (own, out))
+        """Sum the groups' contributions to fragment ``index`` into ``out``; ``own`` is this one's.
+
+        ``flags`` is a further part of the same operation, so that it has the same members.
+        """
+        outer = self.outer
+        sections = outer.fragments[index].sections
+        sources = torch.split(own, sections)
+        totals = torch.split(out, sections)
         if outer.packer is None:
             pairs = zip(sources, totals, strict=True)
             return self._collective([*(partial(self._all_reduce, *pair) for pair in pairs), flags])
-        # The ring would quantise each partial sum again, an error that no group could feed back.
+
+        # A ring all-reduce would quantise each partial sum again, an error that no group could feed
+        # back.  So with error feedback, every group gathers all contributions and adds them itself.
         gathers = [_Gather(outer.packer.pack(source)) for source in sources]
         handle = self._collective([*gathers, flags])
         for gather, total in zip(gathers, totals, strict=True):
@@ -182,10 +258,15 @@ class Exchanger:
         return handle
 
     def _all_reduce(self, source: torch.Tensor, total: torch.Tensor, rank: int, ranks: int) -> Work:
-        buffers, how = (memory(source), memory(total)), self.outer.quantisation
-        return Work(Kind.ALL_REDUCE, len(source), source.itemsize, *buffers, _SUM, quantise=how)
+        """Return the all-reduce of one section.  The fleet calls this at each attempt."""
+        buffers = memory(source), memory(total)
+        quantise = self.outer.quantisation
+        return Work(
+            Kind.ALL_REDUCE, len(source), source.itemsize, *buffers, _SUM, quantise=quantise
+        )
 
     def _collective(self, parts: Sequence[Make]) -> FleetHandle:
+        """Run ``parts`` as one operation, which a failure repeats as a whole, and wait for it."""
         if self.closed:
             raise FleetLeftError("this replica group has left the fleet")
         op = self._fleet.open()
@@ -196,28 +277,38 @@ class Exchanger:
 
 
 class _Gather:
-    """An all-gather of equally long byte strings, which can be retried among fewer groups."""
+    """An all-gather of equally long byte strings, as a part of a fleet operation.
+
+    The fleet calls the instance at each attempt, so the result has room for that attempt's groups.
+    """
 
     def __init__(self, source: memoryview) -> None:
-        self._source = self._target = source
+        self._source = source
+        self._target = source  # until the first attempt
 
     def __call__(self, rank: int, ranks: int) -> Work:
         self._target = memoryview(bytearray(ranks * self._source.nbytes))
         return Work(Kind.ALL_GATHER, self._target.nbytes, 1, self._source, self._target)
 
     def by_group(self, handle: FleetHandle) -> dict[int, memoryview]:
+        """Return each group's bytes, in order of group number, once the operation is complete."""
         size = self._source.nbytes
         ranks = sorted((group, rank) for rank, group in enumerate(handle.members))
         return {group: self._target[rank * size : (rank + 1) * size] for group, rank in ranks}
 
 
-def _decoded(data: memoryview) -> Header:
-    names = (one.name for one in fields(Header))
+def _decode_header(data: memoryview) -> Header:
+    """Decode a header from the JSON array of its fields."""
+    names = (field.name for field in fields(Header))
     return msgspec.convert(dict(zip(names, msgspec.json.decode(data), strict=True)), Header)
 
 
-def _checked(own: Header, elected: Header | None) -> Header:
-    """``elected``, if this group may take part in that exchange."""
+def _check_elected(own: Header, elected: Header | None) -> Header:
+    """Return ``elected`` if the group with the header ``own`` may take part in that exchange.
+
+    Raises SessionError if the group is at another step, and FleetLeftError if its outer state
+    differs, so that it restarts and fetches the majority's.
+    """
     if elected is None or elected.history != own.history:
         raise FleetLeftError("the replica groups whose outer state this one followed are gone")
     if not own.purpose.contributes or own.subject == elected.subject:
@@ -231,7 +322,7 @@ def _checked(own: Header, elected: Header | None) -> Header:
 
 
 def unequal_steps(own: int, theirs: int) -> SessionError:
-    """The error for groups that have not come to the same exchange."""
+    """Return the error for a group that has reached another exchange than the others."""
     return SessionError(
         f"this replica group ends or synchronises at step {own}, the others at step {theirs}: all "
         "groups must take the same number of steps, so give Session total_steps and each group "
@@ -240,7 +331,12 @@ def unequal_steps(own: int, theirs: int) -> SessionError:
 
 
 def in_background(work: Callable[[], _T], failed: Callable[[], None]) -> Future[_T]:
-    """Run ``work`` in a daemon thread: an executor's would keep a failed script from exiting."""
+    """Run ``work`` in a new thread, and return a future for its result.
+
+    If ``work`` raises, that thread also calls ``failed``.  Callers disconnect there, so that the
+    other groups need not wait until the training thread looks at the future.  The thread is a
+    daemon, because an executor's thread would keep a failed script from exiting.
+    """
     future: Future[_T] = Future()
 
     def run() -> None:

@@ -1,4 +1,9 @@
-"""A rank's dealings with the other DiLoCo groups.  Nothing here is a collective of its group."""
+"""One rank's link to the other DiLoCo groups: joining them, and starting and awaiting exchanges.
+
+Nothing here is a collective of the rank's own process group.  So if the groups differ in size, rank
+0 can use the link alone.  ``strategy.py`` defines *position*, *pending* and *roll call*.  A fleet
+is *forming* from its start, when all of its groups are new, until their first roll call.
+"""
 
 from __future__ import annotations
 
@@ -29,29 +34,46 @@ from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
 from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
 from ftrain.runtime.extensions.replicas.diloco.transfer import Donor, Joiner, Tensors
 
-_QUANTISED_RING = RingSettings(starts=8)  # a long link needs many of its small chunks in flight
-_LEAVE_S = 1.0
-_STOP_SKEW_S = 0.5  # between the stop requests of groups that are stopped together
-_POLL_S = 0.02
+# Quantised chunks are small, so a link with a high latency needs more of them in flight.
+_QUANTISED_RING = RingSettings(starts=8)
+_LEAVE_S = 1.0  # how long close() tries to leave gracefully
+# Groups whose stop requests arrive within this time of each other count as stopped together.
+_STOP_SKEW_S = 0.5
+_STOP_CHECK_S = 0.02  # the time between checks for a stop request during a wait
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """How a group has entered the fleet."""
+    """How a group has entered the fleet.  A leading rank 0 sends this to the group's others."""
 
-    progress: Progress  # its own
-    forming: bool  # a roll call follows
-    position: bytes | None = None  # of another group, from which this one continues
-    fetched_bytes: int = 0
-    branch: int = 0  # the number of the branch, if the fleet starts from this group's state
+    progress: Progress  # the group's own, updated; one in `position` replaces it
+    forming: bool  # the fleet is forming, and this group has to take part in its roll call
+    position: bytes | None = None  # another group's, from which this one continues; None: its own
+    fetched_bytes: int = 0  # of tensors, if it has taken a position
+    # If the fleet starts from this group's state, the number of the branch that thereby begins in
+    # the state's history (see adoption.py); otherwise 0.
+    branch: int = 0
 
 
 class DilocoLink:
-    """Call :meth:`enter`, :meth:`settle` and :meth:`start`, then exchange, then :meth:`close`.
+    """Connects one rank's outer state to the fleet.
+
+    ``DilocoStrategy`` owns it, and calls it from the training thread in this order:
+
+    1. :meth:`enter`, :meth:`settle` and :meth:`start`, to join.
+    2. For each exchange :meth:`send`, and at its merge :meth:`receive` and :meth:`apply`.  With
+       ``diloco.own_pace``, :meth:`claim` comes first, and may leave nothing to send.
+    3. After the final sync, :meth:`end_run` and some calls of :meth:`roll_call`.
+    4. :meth:`close`.
 
     Args:
-        untrained: for joining groups, the parameters that have no outer state.
-        stopping: whether a graceful stop was requested.
+        place: this rank's group and number, and how to reach the fleet.
+        terms: the matching settings.  The coordinator refuses a group whose settings differ.
+        config: the ``diloco`` settings.
+        outer: this rank's outer state.
+        own: this group's batch size and samples per step.
+        untrained: returns the parameters without outer state, which a joining group fetches too.
+        stopping: returns whether a graceful stop was requested.
         step: returns the step of the newest exchange in this group's outer state.
     """
 
@@ -66,85 +88,123 @@ class DilocoLink:
         stopping: Callable[[], bool],
         step: Callable[[], int] = lambda: -1,
     ) -> None:
-        self._config, self._outer, self._group = config, outer, place.group
-        self._untrained, self._stopping = untrained, stopping
-        self._end_s = math.inf  # when this group leaves at the latest
+        self._config = config
+        self._outer = outer
+        self._group = place.group
+        self._untrained = untrained
+        self._stopping = stopping
+        self._leave_by_s = math.inf  # a monotonic time, which end_run() sets
+
         settings = FleetSettings(_QUANTISED_RING if outer.quantisation else RingSettings())
         self.connection = FleetConnection(place, terms, self._ending, settings, step)
         paced_steps = config.inner_steps if config.own_pace else 0
         self.exchanger = Exchanger(self.connection, outer, own, paced_steps)
         self.donor = Donor(self.exchanger, untrained)
-        self.poller: Poller | None = None
-        self._exchange: Future[Record] | None = None
+        self.poller: Poller | None = None  # with diloco.own_pace, it runs all exchanges
+        self._exchange: Future[Record] | None = None  # the pending one, until it is applied
+
+    # ---- joining
 
     def enter(self, progress: Progress, step: int, note: Callable[[str], None]) -> Entry:
-        """Get the fleet's outer state, unless this group is the one that has it."""
-        link, exchanger = self.connection, self.exchanger
-        link.server.find_other = self.donor.find
-        newness = step + (progress.record.count << 32) + bool(progress.roster)
-        link.server.came(newness)
-        link.enter(note)
-        link.fleet.begin_round()
+        """Enter the fleet, and get its outer state unless the fleet starts from this group's.
+
+        ``progress`` and ``step`` are those of this group's restored state, and ``note`` shows the
+        user why admission takes long.  Raises as ``FleetConnection.enter`` does, and FleetLeftError
+        if the state can't be fetched.
+        """
+        connection = self.connection
+        exchanger = self.exchanger
+        connection.server.find_other = self.donor.find
+        # If all groups are new, the one with the most exchanges wins, and then the highest step.
+        # Having a roster adds 1, so that a state which has used DiLoCo beats one that has not.
+        recency = step + (progress.record.count << 32) + bool(progress.roster)
+        connection.server.came(recency)
+        connection.enter(note)
+        connection.fleet.begin_round()
+
         joiner = Joiner(exchanger, self._stopping)
-        found = joiner.find_fleet(newness)
-        link.formation.require_equal("outer step", -1 if found is None else found[0].count)
-        record, forming = found or (progress.record, True)
-        if found is None:
-            incarnation = link.fleet.access.identity.incarnation
+        status = joiner.find_fleet(recency)
+        connection.formation.require_equal("outer step", -1 if status is None else status[0].count)
+        record, forming = status or (progress.record, True)
+
+        # Case 1: the fleet starts from this group's state.  A new run gets a unique first history.
+        if status is None:
+            incarnation = connection.fleet.access.identity.incarnation
             history = record.history or f"{incarnation:x}"
-            progress.record = exchanger.record = replace(record, history=history)
+            exchanger.record = replace(record, history=history)
+            progress.record = exchanger.record
             return Entry(progress, forming, branch=incarnation)
+
+        # Case 2: this group has missed no exchange, and keeps its local weights.  It fetches only
+        # what differs in the outer state, such as the result of its pending exchange.
         if progress.can_resume(self._group, record):
             if progress.record.history != record.history:
                 self._keep_preview(progress.pending)
-                progress.record, progress.applied = record, True
+                progress.record = record
+                progress.applied = True
             joiner.fetch_outer()
             joiner.wait_for_ranks()
             return Entry(progress, forming)
-        if record.roster:  # else nobody has trained yet, and the roll call waits for this group
+
+        # Case 3: this group starts over from the fleet's state.  If the others train, it follows
+        # their exchanges while it fetches.  If none has trained yet, the roll call waits for it.
+        if record.roster:
             joiner.follow(forming=forming)
             forming = False
         joiner.fetch_untrained(self._untrained() or {})
         joiner.fetch_outer()
         joiner.wait_for_ranks()
         position = joiner.fetch_position(0 if forming else joiner.wait_for_admission().round)
-        return Entry(progress, forming, position, link.fetched_bytes)
+        return Entry(progress, forming, position, connection.fetched_bytes)
 
     def settle(self, *, forming: bool) -> tuple[Record, Record] | None:
-        """Serve the state from now on.  In a new fleet: its roll call, and the newest record."""
+        """Start serving the state to joining groups, and hold the roll call of a ``forming`` fleet.
+
+        Returns the records of that roll call and of the newest exchange; None if not ``forming``.
+        """
         self.exchanger.announce(forming=forming)
         self.connection.settle()
         if not forming:
             return None
-        return self.exchanger.run(Header(Purpose.ROLL_CALL)), self.exchanger.record
+        roll_call = self.exchanger.run(Header(Purpose.ROLL_CALL))
+        return roll_call, self.exchanger.record
 
     def start(self, schedule: Schedule, pending: Header | None) -> None:
-        """Training begins; ``pending``: a restored contribution, which is sent again."""
+        """Get ready for training, and send the restored ``pending`` contribution again, if any."""
         if self._config.own_pace:
-            known = self._config.deadline_s, self.exchanger.record, time.monotonic()
-            self.poller = Poller(self.exchanger, Attendance(self._group, schedule, *known))
+            deadline_s = self._config.deadline_s
+            record = self.exchanger.record
+            attendance = Attendance(self._group, schedule, deadline_s, record, time.monotonic())
+            self.poller = Poller(self.exchanger, attendance)
+        # Submit before the poller starts, so that its first answer is already this contribution.
         if pending is not None:
             self.send(pending)
         if self.poller is not None:
             self.poller.start()
 
+    # ---- exchanges
+
     def claim(self, *, may_stop: bool) -> bool | None:
-        """With ``diloco.own_pace``, before a contribution is computed: whether this group is in
-        time for the exchange; None if it stops first."""
+        """Return whether this group is in time for the next exchange (``diloco.own_pace`` only).
+
+        Call this before computing the contribution.  After True, :meth:`send` has to follow.  After
+        False, :meth:`receive` returns the exchange that was missed.  The result is None if
+        ``may_stop`` is set and a stop request comes first.
+        """
         assert self.poller is not None
-        found = self.poller.claim(lambda: may_stop and self._stopping())
-        if isinstance(found, bool):
-            return found or None
+        outcome = self.poller.claim(lambda: may_stop and self._stopping())
+        if isinstance(outcome, bool):
+            return True if outcome else None
         self._exchange = Future()
-        self._exchange.set_result(found)
+        self._exchange.set_result(outcome)
         return False
 
     def must_hurry(self, steps_left: int) -> bool:
-        """See :meth:`Attendance.must_hurry`."""
+        """Return whether to skip the optimizer steps that are left before the next exchange."""
         return self.poller is not None and self.poller.must_hurry(steps_left)
 
     def send(self, header: Header) -> None:
-        """Start an exchange in the background."""
+        """Start exchanging the contribution that ``header`` describes, in the background."""
         if self.poller is not None:
             self._exchange = self.poller.submit(header)
         else:
@@ -152,10 +212,14 @@ class DilocoLink:
             self._exchange = in_background(run, self.connection.close)
 
     def receive(self, groups: Collection[int], *, may_stop: bool) -> Record | None:
-        """The record of the exchange that ``groups`` have begun; None if this group stops first.
+        """Wait for the pending exchange, and return its record or raise its error.
 
-        The exchange may lack groups that stopped first.  Repeating it after the resume gives the
-        result of an uninterrupted run.
+        ``groups`` is the current roster.  The coordinator removes groups that keep this one waiting
+        beyond ``diloco.deadline_s``.
+
+        With ``may_stop``, the result is None after a stop request, even if the exchange is
+        complete.  Its sum may lack groups that stopped a moment earlier, whereas repeating it after
+        the resume gives the result of an uninterrupted run.
         """
         exchange = self._exchange
         assert exchange is not None
@@ -164,19 +228,26 @@ class DilocoLink:
             return may_stop and self._stopping()
 
         with ExitStack() as stack:
-            if self.poller is None:  # which has a deadline for each poll
+            if self.poller is None:  # a poller sets the deadline itself, for each poll
                 stack.enter_context(self.connection.fleet.deadline(self._config.deadline_s))
             while not (exchange.done() or stops()):
-                wait([exchange], _POLL_S)
+                wait([exchange], _STOP_CHECK_S)
+
+        # If a group has left gracefully, the whole fleet may be stopping.  Give this group's own
+        # stop request a moment to arrive.
         if may_stop and not stops():
-            record, until = exchange.result(), time.monotonic() + _STOP_SKEW_S
-            left = {*groups} - {*record.groups} - {*record.lost} - {*record.following}
-            while left and not stops() and time.monotonic() < until:
-                time.sleep(_POLL_S)  # a field in shared memory has no event to wait for
+            record = exchange.result()
+            until_s = time.monotonic() + _STOP_SKEW_S
+            departed = {*groups} - {*record.groups} - {*record.lost} - {*record.following}
+            while departed and not stops() and time.monotonic() < until_s:
+                time.sleep(_STOP_CHECK_S)  # the request is a flag with no event to wait for
         return None if stops() else exchange.result()
 
     def apply(self, sent: Header, *, missed: bool) -> None:
-        """Bring the outer state to the result of the received exchange."""
+        """Bring the outer state to the result of the exchange that :meth:`receive` has returned.
+
+        ``sent`` is this group's pending header, and ``missed`` says that the group was late.
+        """
         self._exchange = None
         if missed:
             self.exchanger.catch_up(sent.fragment)
@@ -185,36 +256,45 @@ class DilocoLink:
             self.exchanger.apply()
 
     def _keep_preview(self, sent: Header | None) -> None:
+        """With eager updates, save where the inner steps began, before the outer state changes."""
         if self._config.eager and sent is not None:
             self._outer.keep_preview(sent.fragment, sent.weight)
 
     def raise_if_removed(self) -> None:
-        """Raise the error that has ended this group's part in the fleet, if one has."""
+        """Raise the error that has ended this group's part in the fleet, if any; don't block."""
         if self._exchange is not None and self._exchange.done():
             self._exchange.result()
         if self.poller is not None:
             self.poller.raise_if_failed()
         self.connection.fleet.raise_if_over()
 
+    # ---- ending
+
     def end_run(self, wait_s: float) -> None:
-        """The final sync is done.  Wait at most ``wait_s`` for missing groups or a coordinator."""
-        self.connection.fleet.ended_s, self._end_s = time.time(), time.monotonic() + wait_s
+        """Note that the final sync is done, so that groups which return too late are told so.
+
+        After ``wait_s`` more seconds, this rank stops waiting for missing groups or a coordinator.
+        """
+        self.connection.fleet.ended_s = time.time()
+        self._leave_by_s = time.monotonic() + wait_s
 
     def roll_call(self) -> Record:
-        """Learn who is present, and admit the groups that have fetched the state."""
+        """Hold a roll call, which admits the groups that have the state, and return its record."""
         if self.poller is not None:
             return self.poller.submit(Header(Purpose.ROLL_CALL)).result()
         with self.connection.fleet.deadline(self._config.deadline_s):
             return self.exchanger.run(Header(Purpose.ROLL_CALL))
 
     def close(self) -> None:
-        """Leave the fleet in order."""
+        """Leave the fleet gracefully, and wait for the background thread."""
         self.exchanger.closed = True
         self.connection.close(_LEAVE_S)
-        if self.poller is not None:  # a thread inside torch would abort the exiting process
+        # A daemon thread that is still inside torch would abort the process when it exits.
+        if self.poller is not None:
             self.poller.join()
         elif self._exchange is not None:
             wait([self._exchange])
 
     def _ending(self) -> bool:
-        return self._stopping() or time.monotonic() > self._end_s
+        """Return whether to stop waiting for absent groups.  The fleet's thread calls this."""
+        return self._stopping() or time.monotonic() > self._leave_by_s

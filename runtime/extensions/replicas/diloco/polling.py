@@ -1,4 +1,10 @@
-"""The thread that answers polls, and takes part in the exchanges that its group is late for."""
+"""With ``diloco.own_pace``, the thread that runs a group's exchanges, even if its loop is late.
+
+A collective needs every group, so a slow training loop would hold up the whole fleet.  This thread
+therefore answers every *poll* (an all-gather of headers) on the loop's behalf.  If the loop is
+late, the thread *stands in*: it takes part in the exchange with zeros, and queues the record for
+the loop.  ``protocol/pacing.py`` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -20,26 +26,36 @@ from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
 
 
 class Poller:
-    """Runs an :class:`Attendance`.  The methods are for the training thread."""
+    """Runs the polls and exchanges of one group, as its :class:`Attendance` decides.
+
+    The ``DilocoLink`` of the group's rank 0 owns it.  The public methods are for the training
+    thread, and the private ones run in the polling thread.
+    """
 
     def __init__(self, exchanger: Exchanger, attendance: Attendance) -> None:
-        self._exchanger, self._attendance = exchanger, attendance
+        self._exchanger = exchanger
+        self._attendance = attendance
         self._fleet = exchanger.connection.fleet
-        self._changed = threading.Condition()  # guards the attendance, and what follows
-        self._missed: deque[Record] = deque()
-        self._result: Future[Record] = Future()
-        self._poll_s = 0.0  # when this group polls next, if it is ready
         self._thread: Future[None] | None = None
-        self._error: Exception | None = None
+
+        self._changed = threading.Condition()  # guards the attendance and the fields below
+        self._missed: deque[Record] = deque()  # exchanges that the loop has yet to reach
+        self._result: Future[Record] = Future()  # of the newest submit()
+        self._next_poll_s = 0.0  # the monotonic time at which this group polls, if it is ready
+        self._error: Exception | None = None  # what has ended the thread
 
     def start(self) -> None:
-        """Start answering polls.  Until now the other groups have waited for this one."""
+        """Start the thread.  Until then, the other groups' polls wait for this group."""
         self._thread = in_background(self._run, self._exchanger.connection.close)
 
     def claim(self, stops: Callable[[], bool]) -> Record | bool:
-        """The loop has reached an exchange.  Returns its record if it has missed it; True if
-        :meth:`submit` has to follow; False if it ``stops`` before that is known."""
+        """Find out whether the loop is in time for the exchange that it has just reached.
+
+        Returns True if it is, and :meth:`submit` then has to follow.  Returns the exchange's record
+        if the loop has missed it, and False if ``stops`` returns True before either is known.
+        """
         with self._changed:
+            # After an answer of LATE, only the poll's outcome tells whether the exchange has run.
             while self._attendance.standing_in and not (self._missed or self._error or stops()):
                 self._changed.wait(LOOK_S)
             if self._missed:
@@ -50,10 +66,14 @@ class Poller:
             return self._attendance.claim()
 
     def submit(self, header: Header) -> Future[Record]:
-        """Take part in the next exchange or roll call."""
+        """Have the thread send ``header`` until its exchange or roll call takes place.
+
+        Returns a future for the record, or for the error that has ended the thread.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._error or not self._attendance.standing_in)
-            self._result, self._poll_s = Future(), 0.0
+            self._result = Future()
+            self._next_poll_s = 0.0  # at once
             if self._error is not None:
                 self._result.set_exception(self._error)
             self._attendance.submit(header)
@@ -61,7 +81,7 @@ class Poller:
             return self._result
 
     def must_hurry(self, steps_left: int) -> bool:
-        """See :meth:`Attendance.must_hurry`."""
+        """Return whether to skip the optimizer steps that are left before the next exchange."""
         with self._changed:
             return self._attendance.must_hurry(steps_left)
 
@@ -71,14 +91,16 @@ class Poller:
             raise self._error
 
     def join(self) -> None:
-        """Wait for the thread, once the connection is closed."""
+        """Wait for the thread to end.  Close the exchanger and its connection first."""
         if self._thread is not None:
             wait([self._thread])
 
     def _run(self) -> None:
+        """Take part in one poll after another, until an error or the exchanger's closing."""
         try:
             while True:
                 header = self._next_header()
+                # Every live group answers at once, so the deadline removes only frozen processes.
                 with self._fleet.deadline(self._attendance.deadline_s):
                     self._poll(header)
         except Exception as error:  # the training thread raises it
@@ -87,28 +109,34 @@ class Poller:
                 if not self._result.done():
                     self._result.set_exception(error)
                 self._changed.notify_all()
+            # Raising makes in_background() disconnect, which a graceful close does by itself.
             if not self._exchanger.closed:
                 raise
 
     def _next_header(self) -> Header:
+        """Wait until this group is to poll or another group has begun to, and return the answer."""
         attendance = self._attendance
         with self._changed:
             while not self._exchanger.closed:
                 self._fleet.raise_if_over()
                 now_s = time.monotonic()
-                due = (attendance.own and now_s >= self._poll_s) or self._fleet.is_awaited()
-                if due and (header := attendance.answer(now_s)) is not None:
-                    self._poll_s = now_s + attendance.poll_s
-                    return header
+                own_poll_due = attendance.own is not None and now_s >= self._next_poll_s
+                if own_poll_due or self._fleet.is_awaited():
+                    header = attendance.answer(now_s)
+                    if header is not None:
+                        self._next_poll_s = now_s + attendance.poll_s
+                        return header
                 self._changed.wait(LOOK_S)
         raise FleetLeftError("this replica group has left the fleet")
 
     def _poll(self, header: Header) -> None:
+        """Run one poll, and the exchange if the poll decides it; pass the outcome to the loop."""
         poll = self._exchanger.poll(header)
         record = self._exchanger.complete(poll) if is_decided(poll.headers) else None
         with self._changed:
+            # Keep the header as it was sent, so that the next poll need not compute its digest.
             if header.purpose.contributes:
-                self._attendance.submit(poll.own)  # which has the digest, for the next poll
+                self._attendance.submit(poll.own)
             if record is None:
                 self._attendance.undecided(poll.headers, time.monotonic())
             else:
