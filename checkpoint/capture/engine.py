@@ -293,17 +293,7 @@ class CaptureEngine:
         try:
             with self._slots_lock:
                 job = self._begin(version, tensors, small, collectives, wait_s)
-                with self._lock:
-                    self._job = job
-                    self._live = job
-                    if job is not None and job.ready is None:
-                        job.barrier_awaits_seal = (
-                            next_is_due or len(job.writer.data) <= _QUICK_BYTES_MAX
-                        )
-                        # A guarded program has copied all host tensors at the boundary.
-                        if job.program.guarded:
-                            job.stage = _Stage.COPIED
-                            self._copied_version = version
+                self._hand_to_thread(job, version, next_is_due)
         except NonFiniteError as error:
             self._sound_alarm(version, error)
             return
@@ -323,6 +313,18 @@ class CaptureEngine:
         _eventfd_write(self._wake_fd, 1)
         if job.eager:
             self.barrier(float("inf"))
+
+    def _hand_to_thread(self, job: _Job | None, version: VersionId, next_is_due: bool) -> None:
+        """Make ``job`` the capture thread's job.  None stands for a snapshot that got no slot."""
+        with self._lock:
+            self._job = job
+            self._live = job
+            if job is not None and job.ready is None:
+                job.barrier_awaits_seal = next_is_due or len(job.writer.data) <= _QUICK_BYTES_MAX
+                # A guarded program has copied all host tensors at the boundary.
+                if job.program.guarded:
+                    job.stage = _Stage.COPIED
+                    self._copied_version = version
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Have the capture thread reserve slots for snapshots of ``tensors``, and return at once.

@@ -19,7 +19,6 @@ from ftrain.runtime.step.restore import restoration as restore
 ROOT = Path(__file__).resolve().parents[2]
 # These use events to measure or to check, and no saved or restored value depends on them.
 NOT_CAPTURE = (
-    "checkpoint/capture/spot_checks.py",
     "runtime/extensions/checks/restart/",
     "runtime/extensions/diagnosis/",
     "runtime/extensions/numerics/buffers.py",
