@@ -1,6 +1,9 @@
-"""Where a fleet's coordinator is, when that may change: a file that the launcher keeps up to date.
+"""The file from which a launch's processes learn the address of the current coordinator.
 
-One process of each launch watches the store for the leader; ranks only read its file.
+The *leader* is the coordinator that has won the election in the store, and it may move to another
+host after a failure.  Each launch's candidate watches the store, and writes every new leader into
+this file (``launch/coordinator/election.py``).  Ranks only poll the file, and never use the store.
+A job whose own coordinator is elected uses the same format.
 """
 
 from __future__ import annotations
@@ -17,12 +20,12 @@ from ftrain.comms.wire import BAD_INPUT
 
 
 def write_leader(path: Path, leader: Leader) -> None:
-    """Replace what the file says; raises OSError."""
+    """Replace the file atomically, so that no reader sees half of it.  Raises OSError."""
     write_atomically(path, msgspec.json.encode(leader))
 
 
 def read_leader(path: Path) -> Leader | None:
-    """The last known leader; None if there is none yet or the file is unreadable."""
+    """Return the last known leader; None if there is none yet or the file is unreadable."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Leader)
     except (OSError, *BAD_INPUT):
@@ -30,9 +33,10 @@ def read_leader(path: Path) -> Leader | None:
 
 
 def finder(place: str) -> Callable[[], Awaitable[str]]:
-    """How to find the coordinator, given its address or the path of such a file.
+    """Return the function with which a ``FleetLink`` looks up the coordinator's address.
 
-    What is returned raises PeerLostError while nobody has led.
+    ``place`` is either a fixed ``host:port``, or the absolute path of a leader file.  The function
+    reads that file on each call, and raises PeerLostError until the file names a leader.
     """
 
     async def find() -> str:

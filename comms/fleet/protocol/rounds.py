@@ -1,9 +1,16 @@
-"""Operations that are numbered in rounds, so that a view can begin with a round and nowhere else.
+"""Numbers operations in rounds, so that a group joins only at the start of a round.
 
-The upper half of an operation's number is its round.  So whoever is in the middle of a round knows
-the numbers with which the next one begins, however many operations are still to come, and says
-these when it is asked where a new view may begin.  A round in which nothing was begun is none: it
-is begun once more.  Numbers below the first round's are those of a fleet without rounds.
+A *round* is a sequence of operations that belong together, begun by ``Fleet.begin_round``.  A
+joiner starts at the top of its training loop.  If it were admitted in the middle of a round, it
+would begin a different operation than the others, and they would deadlock.
+
+The upper 32 bits of an operation's number are its round, and the lower ones count the operations of
+its tag within the round.  So a peer in the middle of a round knows the number with which the next
+round starts, however many operations are still to come.  It reports that number when the
+coordinator asks where a new view may begin, and rounds need no messages of their own.
+
+A round in which no operation has begun does not count, and its number is used again.  A fleet that
+uses no rounds stays in round 0.
 """
 
 from __future__ import annotations
@@ -12,25 +19,34 @@ from collections.abc import Mapping
 
 from ftrain.comms.fleet.protocol.messages import Counts
 
-ROUND = 1 << 32  # operations of each tag that there is room for
+ROUND = 1 << 32  # the first number of round 1, and the room for each tag's operations in a round
 
 
 def next_round(counts: Mapping[int, int]) -> int:
-    """Number of the first operations of the first round in which nothing has begun."""
+    """Return the first operation number of the earliest round in which nothing has begun.
+
+    ``counts`` has the number of the next operation of each tag.  The result is never in round 0.
+    """
     newest = max(counts.values(), default=0)
     return max(1, -(-newest // ROUND)) * ROUND
 
 
 def first_of_tag(first: Counts, tag: int) -> int:
-    """A view's first operation number for ``tag``; for an unused tag, that of its round."""
+    """Return the number of the first operation with ``tag`` in a view that begins at ``first``.
+
+    A tag that ``first`` does not list starts at the beginning of the view's round.
+    """
     return dict(first).get(tag, round_of(first))
 
 
 def round_of(first: Counts) -> int:
-    """Number of the first operations of the round in which a view begins; 0: there are none."""
+    """Return the first number of the round in which a view begins at ``first``, or 0 if none."""
     return min((number for _, number in first), default=0) // ROUND * ROUND
 
 
 def steps(number: int) -> int:
-    """A measure of how far an operation is, for whoever compares two members."""
+    """Return an operation's round plus its index in the round, as a rough measure of progress.
+
+    ``plausible.ahead`` compares peers by it, because raw numbers jump by ``ROUND`` with each round.
+    """
     return number // ROUND + number % ROUND
