@@ -1,4 +1,8 @@
-"""The words in which the user is told about a memory plan."""
+"""The texts that tell the user about a node's memory plan.
+
+``memory_planner.py`` joins these phrases into its notices, warnings and errors.
+``protocol/memory_plan.py`` defines the plans, the node's ``StateSize`` and its ``Room``.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from ftrain.snapshot.protocol.memory_plan import (
     margin_bytes,
 )
 
+# These explain why the user's settings rule out a step down. "They" are the snapshots.
 LEAN_FORBIDDEN = "snapshot.lean=never forbids fewer slots"
 CHECKPOINTS_FORBIDDEN = (
     "They can't give way further, because checkpoint=off leaves no other copy: turn checkpoints "
@@ -20,7 +25,7 @@ CHECKPOINTS_FORBIDDEN = (
 
 
 def choice_text(plan: MemoryPlan) -> str:
-    """``2 slots per rank and parity``."""
+    """Name what a plan keeps, as in ``2 slots per rank and parity``."""
     if plan.level is MemoryLevel.CHECKPOINTS:
         return "checkpoints alone"
     slots = f"{plan.slots} slots per rank"
@@ -28,7 +33,11 @@ def choice_text(plan: MemoryPlan) -> str:
 
 
 def coverage_text(plan: MemoryPlan, *, replicated: bool, checkpoints: bool) -> str:
-    """Where each kind of failure gets its state from."""
+    """Say where the state comes from under this plan, after a rank fails or a node is lost.
+
+    ``replicated`` says that other nodes hold the same state, and ``checkpoints`` that the job
+    writes checkpoints.
+    """
     if plan.level is MemoryLevel.CHECKPOINTS:
         return "Any failure goes back to the newest checkpoint, and the ranks pause to write each"
     source = "goes back to the newest checkpoint" if checkpoints else "loses all steps"
@@ -40,12 +49,12 @@ def coverage_text(plan: MemoryPlan, *, replicated: bool, checkpoints: bool) -> s
 
 
 def large_state_text(state: StateSize, room: Room) -> str:
-    """Why two slots are the default."""
+    """Give the state's size as the reason why two slots are the default."""
     return f"the state is {100 * state.slot_bytes / room.limit_bytes:.0f} % of the memory"
 
 
 def no_room_text(wanted: MemoryPlan, state: StateSize, room: Room) -> str:
-    """Why ``wanted`` does not fit."""
+    """Say what the plan ``wanted`` needs, and which limit keeps it from fitting."""
     most_bytes = budget_bytes(state, room)
     limit = "snapshot.memory_share_max allows"
     if most_bytes < room.allowed_bytes:
@@ -57,7 +66,11 @@ def no_room_text(wanted: MemoryPlan, state: StateSize, room: Room) -> str:
 
 
 def refusal_text(least: MemoryPlan, state: StateSize, room: Room, *, lean: bool) -> str:
-    """The error for a rank whose snapshots fit at no level."""
+    """Return the error for a rank whose snapshots fit at no level, with advice.
+
+    ``least`` is the smallest plan that has snapshots. ``lean`` says that it already has the fewest
+    slots, because lean mode is allowed.
+    """
     fewer = "no lower snapshot.slots would help, so " if lean else "lower snapshot.slots, "
     return (
         f"on this node, {no_room_text(least, state, room)}: {fewer}raise the job's memory limit "
@@ -66,7 +79,7 @@ def refusal_text(least: MemoryPlan, state: StateSize, room: Room, *, lean: bool)
 
 
 def shortage_text(free_bytes: int, held_bytes: int, limit_bytes: int, *, killed: bool) -> str:
-    """What was observed."""
+    """Describe the shortage behind a step down: an OOM kill, or too little free memory."""
     held = f"snapshots held {in_words(held_bytes)} of {in_words(limit_bytes)}"
     if killed:
         return f"the kernel killed a process for lack of memory while {held}"

@@ -5,6 +5,9 @@ is in ``checkpoint/protocol/commit.py``. ``costs.py``, ``budget.py`` and ``lag.p
 (``runtime/step/observers/budget.py`` and ``runtime/step/budget/``), and the failure rate that they
 assume comes from ``recovery/protocol/failure_history.py``.
 
+In identifiers here, a *version* is a snapshot, an *image* is one rank's part of it, and an *epoch*
+is the number of a generation: one start of the job's ranks.
+
 Messages:
 
 - ``messages.py``: what agents, ranks and other nodes say to a manager, and its answers.

@@ -1,13 +1,24 @@
-"""What agents, ranks and other nodes say to a snapshot manager, and what it answers.
+"""The messages between a snapshot manager and its agent, its ranks and other nodes.
 
-Three conversations:
+There are three conversations:
 
-- agent <-> manager over the inherited local socket: :class:`Setup` first, then any of the others.
-- rank -> manager over a local socket at ``Setup.socket_path``: :class:`ClientHello` first; each
-  request carries a number that its answer repeats.  Tasks and news come unasked.
-- another node -> manager over an authenticated channel: gossip (role ``smp``) or fetching.
+- The agent uses a socket that the manager has inherited.  It sends :class:`Setup` first.
+- A rank connects to the local socket ``Setup.socket_path``, and sends :class:`ClientHello` first.
+  Each request has a number, ``request``, which its answer repeats.  The manager also sends tasks
+  and status without being asked.
+- Another node connects over an authenticated channel, either as a manager (role ``smp``) that takes
+  part in commits, or to fetch data.
 
-Descriptors that travel along are named in the docstrings.
+Some local messages have file descriptors attached, and their docstrings say so.  Class and field
+names are wire names, so some keep older words:
+
+- ``version`` is a snapshot.  An *image* is one rank's part of it, and a *slot* holds one image.
+- ``epoch`` is the number of a generation, and the *group* is that generation's nodes.
+- To *flush* is to write a checkpoint.
+- ``incarnation`` tells a node's agent from earlier ones, whose snapshots died with them.
+
+A *frozen block* holds a rank's frozen tensors for all its images.  ``placement.py`` explains the
+chunks, stripes and rows of parity.
 """
 
 from __future__ import annotations
@@ -32,83 +43,90 @@ from ftrain.snapshot.protocol.topology import FAN_OUT
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """A slot that an earlier manager of this node made; of parity, if ``rank`` is ``PARITY``."""
+    """Names a slot that an earlier manager of this node created, and the new one takes over."""
 
-    rank: int
-    slot: int  # negative: one of the rank's frozen blocks
+    rank: int  # or PARITY
+    slot: int  # the slot's number; a negative one names a frozen block of the rank
 
 
 PARITY = -1
-"""In the place of a rank: the node's own slots, for parity."""
+"""Stands in a ``rank`` field for the node's slots of parity, which belong to no rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """The first message of an agent. Comes with one descriptor for each of ``taken``, in order."""
+    """The agent's first message.  One descriptor is attached for each of ``taken``, in order.
+
+    It is answered by :class:`ManagerStarted` or :class:`SetupRefused`.
+    """
 
     run_id: str
-    secret: str  # hex
+    secret: str  # the job's secret, in hexadecimal
     node: int
-    incarnation: int  # of the agent, whose memory this is
-    socket_path: str  # where ranks connect
-    bind: str  # host the data port listens on
-    host: str  # host under which other nodes reach it
-    slots: int
-    memory_share_max: float
-    bytes_per_s_max: float  # of writing durable versions; 0: no limit
-    checkpoint_dir: str  # "" when there is no durable level
+    incarnation: int  # identifies the agent, with whose process the snapshots live and die
+    socket_path: str  # where the ranks connect
+    bind: str  # the address at which the manager listens for other nodes
+    host: str  # the name under which other nodes reach it
+    slots: int  # per rank
+    memory_share_max: float  # the share of the free memory that snapshots may take
+    bytes_per_s_max: float  # the rate limit for writing checkpoints; 0: none
+    checkpoint_dir: str  # "" if checkpoints are off
     taken: tuple[Taken, ...] = ()
-    generation: int = 1  # of the agent's managers, counted from 1
-    parity_bytes_per_s_max: float = 0.0  # of fetching what parity is made of; 0: no limit
-    scrub_every_s: float = 0.0  # between looks whether what is protected is as it was; 0: none
-    lean_if_short: bool = False  # a rank gets two slots if `slots` of them do not fit
+    generation: int = 1  # counts this agent's managers from 1; it is not the job's generation
+    parity_bytes_per_s_max: float = 0.0  # the rate limit for fetching the inputs of parity; 0: none
+    scrub_every_s: float = 0.0  # between checks of the protected snapshot for damage; 0: never
+    lean_if_short: bool = False  # lean mode is allowed: two slots per rank if `slots` do not fit
     state_dir: str = ""  # where injected disk faults are described
-    handoff_dir: str = ""  # where spares learn the slots' sizes; "": they don't allocate any
-    interfaces: str = ""  # `snapshot.interfaces`
-    cores: int = 0  # this node's share of the host's; 0: all
-    lean_above: float = LARGE_STATE  # with `lean_if_short`: a larger share of the memory is lean
-    host_nodes: int = 1  # that share the host's memory
-    bucket: BucketAccess = NO_BUCKET
+    # Where spare nodes learn the sizes of slots to allocate in advance.  With "" they allocate
+    # none.
+    handoff_dir: str = ""
+    interfaces: str = ""  # the value of `snapshot.interfaces`
+    cores: int = 0  # this node's share of the host's cores; 0: all
+    # With `lean_if_short`, a state above this share of the memory is lean even if more would fit.
+    lean_above: float = LARGE_STATE
+    host_nodes: int = 1  # how many nodes share the host's memory
+    bucket: BucketAccess = NO_BUCKET  # the object store, for direct uploads
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another node of the group."""
+    """Another node of the job, and the address of its manager."""
 
     node: int
-    incarnation: int
+    incarnation: int  # identifies the node's agent
     address: str  # "host:port" of its manager; "" while that is unknown
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetGroup:
-    """The group that this node's ranks form from now on.
+    """Describes the current generation: its nodes, this node's ranks, and what they restore.
 
-    Sent before the ranks are forked, again whenever something in it changes (a peer's new address),
-    and once after every :class:`Setup`.  ``base`` is the version in memory that the ranks restore
-    from (None: fresh or durable); it is kept until a version of ``epoch`` is committed.  An older
-    epoch is ignored.
+    The agent sends it before it forks the ranks, whenever something in it changes (such as a peer's
+    address), and once after every :class:`Setup`.  The manager ignores one of an older generation.
     """
 
     epoch: int
-    first_rank: int
-    local_world: int
+    first_rank: int  # this node's lowest rank
+    local_world: int  # how many ranks this node has
     world_size: int
-    peers: tuple[Peer, ...] = ()  # without this node
+    peers: tuple[Peer, ...] = ()  # all nodes but this one
+    # The snapshot in memory that the ranks restore from, which is kept until this generation
+    # commits one.  None if they start anew or from a checkpoint.
     base: VersionId | None = None
-    dead: tuple[int, ...] = ()  # local ranks of `epoch` that already ended
-    guards: tuple[int, ...] = ()  # nodes that protect each other, this one included; (): none
-    parity: int = 0  # how many of them may be lost
-    kept: RoundId | None = None  # whose parity is kept until there is newer
-    rebuild: Rebuild | None = None  # what has to be rebuilt here before a rank can have `base`
-    holders: tuple[int, ...] | None = None  # peers that keep this node's small states; None: all
-    fan_out: int = FAN_OUT  # of the tree over all nodes
-    memory: MemoryLevel = MemoryLevel.FULL  # the most that the node may take
+    dead: tuple[int, ...] = ()  # local ranks of this generation that have already ended
+    guards: tuple[int, ...] = ()  # this node's parity group, including itself; (): none
+    parity: int = 0  # how many nodes of that group may be lost
+    kept: RoundId | None = None  # the earlier round whose parity is kept until there is a newer one
+    rebuild: Rebuild | None = None  # what must be rebuilt here before a rank can restore `base`
+    # The peers that keep this node's non-sharded state; None: all.
+    holders: tuple[int, ...] | None = None
+    fan_out: int = FAN_OUT  # the most children of a node in the tree over all nodes
+    memory: MemoryLevel = MemoryLevel.FULL  # the highest memory level that the node may use
 
 
 @dataclass(frozen=True, slots=True)
 class RankDied:
-    """A local rank ended."""
+    """Says that a local rank has ended, so that a survivor may have to finish its image."""
 
     epoch: int
     rank: int
@@ -116,46 +134,50 @@ class RankDied:
 
 @dataclass(frozen=True, slots=True)
 class FinishCaptures:
-    """Answer :class:`CapturesFinished` when no capture of ``epoch`` can be finished any more."""
+    """Asks for :class:`CapturesFinished`, once no more images of ``epoch`` can be completed."""
 
     epoch: int
-    deadline_s: float
+    deadline_s: float  # answer after this many seconds at the latest
 
 
 @dataclass(frozen=True, slots=True)
 class AskInventory:
-    """Answer :class:`Inventory` at once."""
+    """Asks for an :class:`Inventory` at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reconnect:
-    """Drop the connections to other managers, and their addresses; a :class:`SetGroup` follows."""
+    """Has the manager drop its connections to other managers, and forget their addresses.
+
+    A :class:`SetGroup` with the current addresses follows.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class CancelFlush:
-    """Refuse the :class:`Flush` that waits for a commit, if there is one: a newer order follows."""
+    """Has the manager refuse any :class:`Flush` that waits for a commit; a newer one follows."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """Answer :class:`Pong` at once: a manager that does not is replaced."""
+    """Asks for a :class:`Pong` at once.  The agent replaces a manager that does not answer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Flush:
-    """Write a version to the durable level.
+    """Orders this node's files of a checkpoint; :class:`Flushed` or :class:`FlushRefused` answers.
 
-    That is ``version`` itself when it is committed and still here, else the first version of the
-    same epoch that is committed from now on and not older.
+    The manager writes ``version`` if that is committed and still in memory.  Otherwise it writes
+    the next snapshot of that generation to commit that is no older.
     """
 
     version: VersionId
-    fence: int
-    task: WriteTask | None = None  # exactly these files of `version`; no rank is alive
+    fence: int  # the generation under which the files are written
+    # For a handover: write exactly these files of `version`; no rank is alive.
+    task: WriteTask | None = None
     striped: bool = False  # all nodes write, so each writes only its stripe of replicated state
-    launch: str = ""  # whose claim on the checkpoint directory the files are written through
-    bucket: str | None = None  # not None: upload the files instead, with this owner's token
+    launch: str = ""  # the launch whose claim on the checkpoint directory covers the files
+    bucket: str | None = None  # if not None, upload the files instead, with this owner's token
 
 
 # ---------------------------------------------------------------- manager -> agent
@@ -163,24 +185,27 @@ class Flush:
 
 @dataclass(frozen=True, slots=True)
 class SetupRefused:
-    """The manager can't serve with this :class:`Setup`, and ends."""
+    """Says that the manager can't work with this :class:`Setup`, and exits."""
 
-    why: str
+    why: str  # the reason, for the user
     exit_code: int
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerStarted:
-    """The manager serves: answer to :class:`Setup`."""
+    """The answer to :class:`Setup` when the manager is ready to serve."""
 
-    address: str  # "host:port" of the data port
-    held: tuple[Held, ...]
-    parity: tuple[HeldParity, ...] = ()
+    address: str  # "host:port" at which other nodes reach the manager
+    held: tuple[Held, ...]  # the images that it found in an earlier manager's slots
+    parity: tuple[HeldParity, ...] = ()  # the parity that it found there
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Keep this descriptor (one comes along) for the next manager. Replaces an earlier one."""
+    """Has the agent keep the attached descriptor of a slot open, in place of any earlier one.
+
+    The slot then survives this manager, and the next one gets it with :class:`Setup`.
+    """
 
     rank: int
     slot: int
@@ -189,7 +214,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """Close the descriptor of this slot: its memory is given back."""
+    """Has the agent close its descriptor of a slot, so that the memory is given back."""
 
     rank: int
     slot: int
@@ -197,15 +222,15 @@ class Drop:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The newest version that the whole group holds, as far as this node knows."""
+    """Reports the newest snapshot that every node holds, as far as this node knows."""
 
     version: VersionId
-    replicated: bool = False  # it survives the loss of a node without parity
+    replicated: bool = False  # the snapshot survives the loss of a node even without parity
 
 
 @dataclass(frozen=True, slots=True)
 class ParityComplete:
-    """Every node of the group of ``epoch`` has its parity of ``version``."""
+    """Reports that every node of generation ``epoch`` has its parity of ``version``."""
 
     version: VersionId
     epoch: int
@@ -213,23 +238,26 @@ class ParityComplete:
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn:
-    """A rank found that what it captured of ``version`` is wrong: nobody may restore from it."""
+    """Reports that a rank's image of ``version`` has proved wrong, so it must not be restored."""
 
     version: VersionId
 
 
 @dataclass(frozen=True, slots=True)
 class BoundaryCounts:
-    """How many collectives other nodes' ``ranks`` had enqueued at the boundary of ``version``."""
+    """Reports how many collectives other nodes' ranks had enqueued at the boundary of a snapshot.
+
+    A rank whose count differs from the others' has skipped a collective.
+    """
 
     version: VersionId
     ranks: tuple[int, ...]
-    collectives: tuple[int, ...]  # same order as `ranks`
+    collectives: tuple[int, ...]  # in the same order as `ranks`
 
 
 @dataclass(frozen=True, slots=True)
 class CapturesFinished:
-    """Nothing is left to wait for; ``held`` is the inventory."""
+    """The answer to :class:`FinishCaptures`, with the fields of an :class:`Inventory`."""
 
     epoch: int
     held: tuple[Held, ...]
@@ -238,8 +266,11 @@ class CapturesFinished:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """Every image this node holds: whole ones of its ranks, small ones of its holders' ranks, and
-    every round's parity.  Until the next group begins no round changes that any more."""
+    """Lists all that this node holds, for the coordinator's restore plan.
+
+    ``held`` has the whole images of its own ranks, and the non-sharded state that it keeps for
+    other nodes.  No parity round changes any of this until the next generation begins.
+    """
 
     held: tuple[Held, ...]
     parity: tuple[HeldParity, ...] = ()
@@ -247,12 +278,12 @@ class Inventory:
 
 @dataclass(frozen=True, slots=True)
 class Pong:
-    """Answer to :class:`Ping`."""
+    """The answer to :class:`Ping`."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlushedFile:
-    """One durable file, synced, not yet published."""
+    """One rank's checkpoint file, which is written and synced but not yet published."""
 
     rank: int
     path: str  # relative to the checkpoint directory
@@ -262,40 +293,40 @@ class FlushedFile:
 
 @dataclass(frozen=True, slots=True)
 class Flushed:
-    """``asked`` was answered with ``version``: every local rank's file is written and synced."""
+    """The answer to :class:`Flush` once every file of this node is written and synced."""
 
-    asked: VersionId
-    version: VersionId
+    asked: VersionId  # the snapshot that the order named
+    version: VersionId  # the snapshot that was written, which may be newer
     fence: int
     files: tuple[FlushedFile, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class FlushProgress:
-    """More bytes were written since the last such message."""
+    """Reports that more of a checkpoint was written since the last such message."""
 
     done_bytes: int = 0
-    total_bytes: int = 0  # of this node's part; 0: unknown
+    total_bytes: int = 0  # the size of this node's part; 0: unknown
 
 
 @dataclass(frozen=True, slots=True)
 class RebuildProgress:
-    """Sent after each second in which the rebuild of a lost node's snapshots here advanced."""
+    """Sent after each second in which this node has rebuilt more of a lost node's images."""
 
     version: VersionId
-    lost: int
+    lost: int  # the lost node
     done_bytes: int
     total_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class FlushRefused:
-    """``asked`` can't be written, with the reason."""
+    """The answer to a :class:`Flush` of the snapshot ``asked`` that can't be carried out."""
 
     asked: VersionId
     fence: int
     reason: str
-    write_failed: bool = False  # there was something to write
+    write_failed: bool = False  # the snapshot was there, but writing it failed
 
 
 # ---------------------------------------------------------------- rank -> manager
@@ -303,10 +334,10 @@ class FlushRefused:
 
 @dataclass(frozen=True, slots=True)
 class ClientHello:
-    """The first message of a rank, and of each reconnection.
+    """A rank's first message on each connection.
 
-    ``slot`` is the slot it may be writing now (-1: none), ``version`` what it writes there (None:
-    nothing yet).  Answered by :class:`ClientWelcome` or :class:`RequestRefused`.
+    After a manager's restart, ``slot`` and ``version`` tell the new one of a capture in progress.
+    It is answered by :class:`ClientWelcome` or :class:`RequestRefused`.
     """
 
     request: int
@@ -314,14 +345,14 @@ class ClientHello:
     world_size: int
     node: int
     epoch: int
-    slot: int = -1
-    version: VersionId | None = None
-    numa_node: int = -1  # that the rank is bound to, and its slots should lie on
+    slot: int = -1  # the slot that the rank may be writing already; -1: none
+    version: VersionId | None = None  # the snapshot that it writes there; None: none yet
+    numa_node: int = -1  # the NUMA node that the rank is bound to, for its slots; -1: none
 
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """I need slots of this many bytes. Answered by :class:`Reserved` or :class:`RequestRefused`."""
+    """Asks for slots of ``nbytes``.  Answered by :class:`Reserved` or :class:`RequestRefused`."""
 
     request: int
     nbytes: int
@@ -329,64 +360,78 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class OpenBlock:
-    """I need a frozen block of this many bytes: my newest if it has that size, or else a new one.
+    """Asks for a frozen block: the rank's newest if that has ``nbytes``, or else a new one.
 
-    Answered by :class:`Reserved` with that one block, or :class:`RequestRefused`.  The block is
-    kept until the rank seals an image or opens another, and then as long as an image needs it.
+    It is answered by :class:`Reserved` with that one block, or by :class:`RequestRefused`.  The
+    block is kept until the rank seals an image or opens another block, and then as long as an image
+    needs it.
     """
 
     request: int
     nbytes: int
-    fresh: bool  # a new one in any case
+    fresh: bool  # create a new block in any case
 
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """I want to capture ``version``. Answered by :class:`Granted` or :class:`Denied`.
+    """Asks for a slot for ``version``.  Answered by :class:`Granted` or :class:`Denied`.
 
-    With ``slot`` >= 0 the rank already holds that slot and only says what it writes there; there is
-    no answer.
+    If ``slot`` is not -1, the rank was granted that slot in advance, and only says what it is
+    writing there.  That gets no answer.
     """
 
     request: int
     version: VersionId
     slot: int = -1
-    required: bool = False  # in lean mode, wait for a slot instead of skipping the version
-    urgent: bool = False  # a stop or a swap waits for it, so a slot may be borrowed
+    # In lean mode, wait for a slot instead of skipping the snapshot.  Otherwise, wait longer for a
+    # commit to free one.
+    required: bool = False
+    urgent: bool = False  # a stop or a swap waits for the snapshot, so a slot may be borrowed
 
 
 @dataclass(frozen=True, slots=True)
 class ReturnSlot:
-    """I have written nothing to the slot that was granted ahead, and give it back. No answer."""
+    """Gives back a slot that was granted in advance and is still unwritten.  It gets no answer."""
 
     slot: int
 
 
 @dataclass(frozen=True, slots=True)
 class SlotsUnmapped:
-    """I have unpinned all slots but those of the newest :class:`KeptSlots`. No answer."""
+    """Confirms that the rank has unpinned all slots that the newest :class:`KeptSlots` omits.
+
+    Their memory is free only from then on.  It gets no answer.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ImageSealed:
-    """``version`` is sealed in ``slot``. Answered by :class:`Granted` (the next slot) or Denied."""
+    """Reports that the rank's image of ``version`` is sealed in ``slot``.
+
+    It is answered by :class:`Granted`, with a slot for the next snapshot, or by :class:`Denied`.
+    """
 
     request: int
     version: VersionId
     slot: int
-    parity_wanted: int = -1  # this step or a later one needs parity, whatever the interval
+    # This step or a later one needs parity, whatever the interval; -1: none.
+    parity_wanted: int = -1
 
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """My image of ``version`` was sealed and is wrong: count it no more. No answer."""
+    """Reports that the rank's sealed image of ``version`` is wrong.  It gets no answer."""
 
     version: VersionId
 
 
 @dataclass(frozen=True, slots=True)
 class Open:
-    """Give me every image of ``version`` here. Answered by :class:`Opened` or RequestRefused."""
+    """Asks for this node's images of ``version``, to restore from them.
+
+    It is answered by :class:`Opened` or :class:`RequestRefused`.  The images' slots are not
+    overwritten until :class:`Release`.
+    """
 
     request: int
     version: VersionId
@@ -394,7 +439,7 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class ChunkId:
-    """A chunk or small section of an image, by its content."""
+    """Names a chunk of an image, or an image's non-sharded state, by its content."""
 
     digest: bytes
     nbytes: int
@@ -402,9 +447,10 @@ class ChunkId:
 
 @dataclass(frozen=True, slots=True)
 class FetchChunk:
-    """Get me the first of ``chunks`` from one of ``donors``; I will ask for the others next.
+    """Has the manager fetch the first of ``chunks`` from one of the nodes ``donors``.
 
-    Answered by :class:`ChunkFetched` or :class:`RequestRefused`.
+    The rank will ask for the other chunks next, so the manager may fetch them ahead.  It is
+    answered by :class:`ChunkFetched` or :class:`RequestRefused`.
     """
 
     request: int
@@ -415,30 +461,27 @@ class FetchChunk:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """I read what I opened of ``version``. No answer."""
+    """Says that the rank has finished reading what it opened of ``version``.  It gets no answer."""
 
     version: VersionId
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Answer to :class:`FinishTask`; ``held`` is None when it could not be done."""
+    """A surviving rank's answer to :class:`FinishTask`."""
 
     version: VersionId
-    rank: int  # the dead one
-    held: Held | None
+    rank: int  # the dead rank
+    held: Held | None  # the sealed image; None if it could not be finished
 
 
 @dataclass(frozen=True, slots=True)
 class Repaired:
-    """I have ``version`` back although ``damage`` was found, in the words of each error.
-
-    ``sources`` are the images that stood in for what was damaged.  No answer.
-    """
+    """Reports that the rank has restored ``version`` in spite of damage.  It gets no answer."""
 
     version: VersionId
-    damage: tuple[str, ...]
-    sources: tuple[str, ...]
+    damage: tuple[str, ...]  # the text of each error
+    sources: tuple[str, ...]  # the images that replaced the damaged parts
 
 
 # ---------------------------------------------------------------- manager -> rank
@@ -446,51 +489,54 @@ class Repaired:
 
 @dataclass(frozen=True, slots=True)
 class ClientWelcome:
-    """The rank may go on; ``slot`` repeats its claim, or is -1 when that slot is not its own."""
+    """The answer to a :class:`ClientHello` that the manager accepts."""
 
     request: int
-    slot: int = -1
+    slot: int = -1  # the slot that the rank claimed; -1 if it claimed none, or may not write it
 
 
 @dataclass(frozen=True, slots=True)
 class RequestRefused:
-    """The manager refuses a request; ``short``: for lack of memory."""
+    """The answer to a request that the manager can't fulfil."""
 
     request: int
     reason: str
-    short: bool = False
+    short: bool = False  # the reason is a lack of memory
 
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """All slots of this rank. Comes with one descriptor for each, in order."""
+    """Hands over all of a rank's slots, or one frozen block, with their descriptors in order."""
 
     request: int
-    nbytes: tuple[int, ...]
-    slots: tuple[int, ...] = ()  # their numbers; none for a frozen block
+    nbytes: tuple[int, ...]  # the size of each
+    slots: tuple[int, ...] = ()  # their numbers; empty for a frozen block
 
 
 @dataclass(frozen=True, slots=True)
 class Working:
-    """The answer to a request is not ready, but the work on it goes on. Also between nodes."""
+    """Says that work on a request continues, so that the asker does not time out.
+
+    Managers also send it to other nodes.
+    """
 
     request: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkFetched:
-    """The chunk lies, verified, at ``offset`` of the descriptor that comes along."""
+    """Answers :class:`FetchChunk`.  The verified chunk is at ``offset`` of the attached file."""
 
     request: int
-    node: int  # that supplied it; -1: none could
+    node: int  # the node that supplied the chunk; -1 if none could
     offset: int
     damaged: tuple[int, ...] = ()  # nodes whose copy does not match the digest
-    lost: str = ""  # if none could: why a donor is unreachable
+    lost: str = ""  # if none could supply it: why a donor is unreachable
 
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """``slot`` is the rank's to write. Comes with its descriptor if the rank may lack that."""
+    """Lets the rank write ``slot``.  Its descriptor is attached if the rank may not have it yet."""
 
     request: int
     slot: int
@@ -498,15 +544,15 @@ class Granted:
 
 @dataclass(frozen=True, slots=True)
 class KeptSlots:
-    """The rank's other slots are freed.  It is to have ``count``, once no more are in use."""
+    """Tells a rank that its other slots were freed.  It answers with :class:`SlotsUnmapped`."""
 
-    slots: tuple[int, ...]
-    count: int
+    slots: tuple[int, ...]  # the numbers of the slots that remain
+    count: int  # how many the rank is to have in the end; surplus ones are freed once unused
 
 
 @dataclass(frozen=True, slots=True)
 class Denied:
-    """No slot now, and why."""
+    """Says that the rank gets no slot now, and why."""
 
     request: int
     reason: str
@@ -514,29 +560,29 @@ class Denied:
 
 @dataclass(frozen=True, slots=True)
 class ParityStatus:
-    """Sent to every rank when it changes."""
+    """How far parity has come.  The manager sends each change to all its ranks."""
 
     needed: bool = False  # the newest committed snapshot has data on too few nodes
-    step: int = -1  # the newest that parity or replicas protect; -1: none is known
-    skipped: int = -1  # lean mode: the newest that was captured here and skipped elsewhere
+    step: int = -1  # the newest step that parity or replicas protect; -1: none is known
+    skipped: int = -1  # in lean mode, the newest step that was captured here but skipped elsewhere
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Where one image lies: bytes ``[offset, offset + nbytes)`` of descriptor ``file``."""
+    """Where one image lies: ``nbytes`` from ``offset`` on, in one of the attached descriptors."""
 
     rank: int
-    whole: bool
-    file: int
+    whole: bool  # False: the image has only the non-sharded state
+    file: int  # an index into the descriptors of the Opened message
     offset: int
     nbytes: int
-    block_file: int = -1  # the descriptor of a frozen block, which holds the image
-    block_offset: int = 0  # ... from this byte on
+    block_file: int = -1  # the index of the frozen block's descriptor; -1: the image has no block
+    block_offset: int = 0  # from this byte on, the image is in that block
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """Every image of a version on this node. Comes with the descriptors that ``parts`` names."""
+    """The answer to :class:`Open`, with the descriptors that ``parts`` refer to attached."""
 
     request: int
     parts: tuple[Part, ...]
@@ -544,12 +590,14 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class FinishTask:
-    """Finish dead ``rank``'s image of ``version``. Comes with its slot's descriptor."""
+    """Asks a survivor to finish the dead ``rank``'s image, whose slot's descriptor is attached."""
 
     version: VersionId
     rank: int
     nbytes: int
-    block_offset: int = 0  # > 0: from here on it is in a frozen block, whose descriptor follows
+    # If positive, the image is in a frozen block from this byte on, and the block's descriptor is
+    # attached too.
+    block_offset: int = 0
 
 
 # ---------------------------------------------------------------- manager <-> other nodes
@@ -557,10 +605,10 @@ class FinishTask:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What a node can still contribute: of all versions up to ``floor`` only ``possible``.
+    """Says that of the snapshots up to ``floor``, a node can complete only those in ``possible``.
 
-    Lets the others reuse slots of versions that some node skipped, which never become complete.
-    Sent to a neighbour in the tree, it also speaks for the nodes behind the sender.
+    The others will never commit, so the receiver can reuse their slots.  Sent to a neighbour in the
+    tree, it also speaks for the nodes on the sender's side (``standings.py``).
     """
 
     node: int
@@ -571,7 +619,7 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where the sender's manager listens: a new one, after a crash, has another port."""
+    """Announces the address of the sender's manager, which has a new port after each restart."""
 
     node: int
     incarnation: int
@@ -580,66 +628,73 @@ class Whereabouts:
 
 @dataclass(frozen=True, slots=True)
 class FetchRequest:
-    """Send me images of ``version``: of these ranks, or of all when empty."""
+    """Asks for images of ``version``.
+
+    The answer is a :class:`FetchedImage` for each, and then :class:`FetchDone`.
+    """
 
     version: VersionId
-    ranks: tuple[int, ...] = ()
-    heads: bool = False  # of a whole image, only what precedes its small section
+    ranks: tuple[int, ...] = ()  # empty: all that the node has
+    # Send a whole image only up to its non-sharded state: header, index, digests.
+    heads: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class FetchedImage:
-    """The next image, followed by its first ``sent_bytes`` as data frames."""
+    """Announces an image, whose first ``sent_bytes`` follow as data frames."""
 
     rank: int
-    whole: bool
-    nbytes: int
+    whole: bool  # False: the image has only the non-sharded state
+    nbytes: int  # the image's full size
     sent_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class FetchDone:
-    """No more images; ``reason`` says why when something is missing."""
+    """Ends the answer to a :class:`FetchRequest`.  ``reason`` says why something is missing."""
 
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class BundleRequest:
-    """Which images of ``version`` do you hold? Answered by :class:`BundleAnswer`."""
+    """Asks which images of ``version`` a node holds.  Answered by :class:`BundleAnswer`."""
 
     version: VersionId
 
 
 @dataclass(frozen=True, slots=True)
 class BundleAnswer:
-    """All images of one version on the node, in rising order of ranks; none, and why."""
+    """Lists a node's images of one snapshot, by rising rank.  End to end, they are its *bundle*."""
 
     ranks: tuple[int, ...]
-    nbytes: tuple[int, ...]  # same order
-    digests: tuple[str, ...]
-    reason: str = ""
+    nbytes: tuple[int, ...]  # the size of each image
+    digests: tuple[str, ...]  # the digest of each image
+    reason: str = ""  # why there are none
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkRequest:
-    """Send me the bytes from ``start`` to ``nbytes`` of a chunk of your images of ``version``.
+    """Asks for a range of a data chunk, which is one stripe's part of the node's bundle.
 
-    Answered by :class:`ChunkAnswer`, which the bytes follow without frames, unless it has a reason.
-    Unless they are urgent, they have low priority and their digest follows them.
+    It is answered by :class:`ChunkAnswer`, and then the bytes without frames.  Unless the request
+    is urgent, the bytes are sent at low priority, and their digest follows them.
     """
 
     version: VersionId
-    chunk: int
-    chunk_bytes: int
-    nbytes: int
-    start: int = 0
-    urgent: bool = False  # for a restore, which verifies its result
+    chunk: int  # the chunk's number
+    chunk_bytes: int  # the parity group's chunk size
+    nbytes: int  # where the range ends, within the chunk
+    start: int = 0  # where it begins
+    urgent: bool = False  # for a restore, which verifies its result by itself
 
 
 @dataclass(frozen=True, slots=True)
 class FrozenRequest:
-    """Which blocks of this chunk hold only frozen tensors? Answered by :class:`FrozenAnswer`."""
+    """Asks which blocks of a data chunk hold only frozen tensors, so that parity can be reused.
+
+    A *block* here is a fixed-size part of a chunk.  It is answered by :class:`FrozenAnswer`.
+    """
 
     version: VersionId
     chunk: int
@@ -648,21 +703,22 @@ class FrozenRequest:
 
 @dataclass(frozen=True, slots=True)
 class FrozenAnswer:
-    """A digest for each block, or zeros unless it is frozen; empty if none is."""
+    """The answer to :class:`FrozenRequest`."""
 
+    # For each block its digest, or zeros if it is not frozen.  Empty if no block is frozen.
     digests: bytes
-    reason: str = ""
+    reason: str = ""  # why the request failed, if it did
 
 
 @dataclass(frozen=True, slots=True)
 class RowRequest:
-    """Asks for a chunk of parity.  Answered like an urgent :class:`ChunkRequest`."""
+    """Asks for a range of a chunk of parity.  Answered like an urgent :class:`ChunkRequest`."""
 
     round: RoundId
     stripe: int
-    row: int
-    nbytes: int
-    start: int = 0
+    row: int  # which of the stripe's chunks of parity
+    nbytes: int  # where the range ends, within the chunk
+    start: int = 0  # where it begins
 
 
 @dataclass(frozen=True, slots=True)
@@ -676,29 +732,29 @@ class StripeRange:
 
 @dataclass(frozen=True, slots=True)
 class SumInput:
-    """A node's part of a stripe, be it data or parity, as a term of a sum."""
+    """A term of a :class:`SumRequest`: one node's chunk of the stripe, whether data or parity."""
 
-    factor: int
+    factor: int  # its coefficient in GF(2^8)
     node: int
-    address: str  # of its manager
+    address: str  # "host:port" of the node's manager
 
 
 @dataclass(frozen=True, slots=True)
 class SumRequest:
-    """Fetch the other inputs, add your own, and send me the sum.
+    """Asks a survivor to decode a range: to fetch the other inputs, add its own, and send the sum.
 
-    Answered like :class:`RowRequest`. If an input fails, the connection ends.
+    It is answered like :class:`RowRequest`.  If an input fails, the survivor ends the connection.
     """
 
     round: RoundId
     within: StripeRange
     inputs: tuple[SumInput, ...]
-    block_bytes: int  # that are added up and sent at once
+    block_bytes: int  # how much is added up and sent at a time
 
 
 @dataclass(frozen=True, slots=True)
 class InterfacesRequest:
-    """Where else do you listen? Answered by :class:`InterfacesAnswer`."""
+    """Asks a manager for an :class:`InterfacesAnswer`: its addresses on other interfaces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -710,7 +766,10 @@ class InterfacesAnswer:
 
 @dataclass(frozen=True, slots=True)
 class DigestRequest:
-    """Send me this chunk of any image of ``version``. Answered like :class:`RowRequest`."""
+    """Asks for a chunk by its content, from any image of ``version``.
+
+    It is answered like :class:`RowRequest`.
+    """
 
     version: VersionId
     chunk: ChunkId
@@ -718,32 +777,32 @@ class DigestRequest:
 
 @dataclass(frozen=True, slots=True)
 class ChunkAnswer:
-    """The bytes follow, unless ``reason`` says why not."""
+    """Precedes the requested bytes.  If it has a ``reason``, no bytes follow."""
 
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class SoundRequest:
-    """What do you have of a round that is as it was, if it protects node ``lost``?
+    """Asks a survivor which of its chunks of a parity round are *sound*: present and undamaged.
 
-    Answered by :class:`SoundAnswer`.
+    It is answered by :class:`SoundAnswer`.
     """
 
     round: RoundId
-    lost: int
+    lost: int  # the node to be rebuilt, which must be in the same parity group
     within: StripeRange | None = None  # verify only this, which may be empty; None: everything
 
 
 @dataclass(frozen=True, slots=True)
 class SoundAnswer:
-    """The parts of a round that are there, and in which no damage was found."""
+    """Lists the chunks of a round that a node has, and in which it has found no damage."""
 
-    record: bytes  # of the parity here; b"": there is none
-    chunks: tuple[int, ...]  # of data
-    rows: tuple[tuple[int, int], ...]  # stripe and row
-    damage: tuple[str, ...]  # what is not
-    reason: str = ""
+    record: bytes  # the encoded description of this node's parity; b"" if it has none
+    chunks: tuple[int, ...]  # the numbers of the undamaged data chunks
+    rows: tuple[tuple[int, int], ...]  # (stripe, row) of each undamaged chunk of parity
+    damage: tuple[str, ...]  # a description of each problem that was found
+    reason: str = ""  # why the request failed, if it did
 
 
 MESSAGES: tuple[type, ...] = (

@@ -1,4 +1,12 @@
-"""Messages with which an agent has the surviving managers write a checkpoint."""
+"""The messages of a *rescue*: the checkpoint that survivors write when the coordinator is lost.
+
+1. Each surviving agent (``launch/agent/rescue.py``) sends :class:`RescueRequest` to the snapshot
+   managers, all in the same order.  A manager (``snapshot/rescue.py``) serves one agent at a time,
+   so one agent does the work while the others wait.
+2. That agent gets each manager's :class:`RescueInventory`, and chooses the newest snapshot that the
+   survivors can complete.  It has them write it with ``Flush`` orders (``messages.py``).
+3. It sends the managers the :class:`RescueResult`, which they pass on to the waiting agents.
+"""
 
 from __future__ import annotations
 
@@ -6,31 +14,32 @@ from dataclasses import dataclass
 
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
 
-RESCUE_S_MAX = 600.0  # without progress
+# A rescue is given up after this long without progress.
+RESCUE_S_MAX = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class RescueRequest:
-    """Answered once no other agent is being served; ``Flush`` orders may follow."""
+    """Asks a manager to take part in a rescue.  Answered once it serves no other agent."""
 
-    epoch: int  # of the asker's last formation
+    epoch: int  # the number of the last generation that the agent took part in
 
 
 @dataclass(frozen=True, slots=True)
 class RescueInventory:
-    """The answer, if nobody has finished the rescue yet."""
+    """A manager's answer if no agent has finished the rescue yet: what its node holds."""
 
-    held: tuple[Held, ...]
-    parity: tuple[HeldParity, ...]
-    withdrawn: tuple[VersionId, ...]
+    held: tuple[Held, ...]  # the ranks' snapshots on this node
+    parity: tuple[HeldParity, ...]  # its parity
+    withdrawn: tuple[VersionId, ...]  # snapshots that proved wrong, and must not be saved
 
 
 @dataclass(frozen=True, slots=True)
 class RescueResult:
-    """Sent to the managers at the end, and their answer to every later request."""
+    """The outcome of a rescue.  A manager that has received it answers later requests with it."""
 
-    saved: bool
-    text: str
+    saved: bool  # a checkpoint was written, or one that is as new existed already
+    text: str  # the outcome, worded for the user
 
 
 MESSAGES = (RescueRequest, RescueInventory, RescueResult)
