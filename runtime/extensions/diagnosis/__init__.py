@@ -1,16 +1,43 @@
 """What a rank records for job-wide diagnosis: its collectives, step times and digests.
 
-Read ``telemetry.py`` first.  The rank writes its evidence into shared memory
-(``comms/monitoring/rank_tables.py``), and the agent sends it to the coordinator
-(``launch/agent/rank_monitor.py``), which applies the rules in ``recovery/protocol/diagnosis/``.  In
-timed steps, a kernel on torch's ``c10d`` operators and a timer split the step into compute and
-waiting.  The kernel also records sends and receives in every step, and collectives where torch's
-flight recorder won't do.
+This is the part of C4 that lives in the collective library.  ``recovery/protocol/diagnosis/`` has
+the rules that judge the records, and its map has C4's terms, the rest of a diagnosis, and what
+happens when a process dies during one.  The design page is ``docs/design/diagnosis.md``.  Read
+``telemetry.py`` first.
+
+The rank writes its records into the tables of its *telemetry page*, which is memory that it shares
+with its agent (``comms/monitoring/rank_tables.py``).  So the agent can read them without the rank's
+help, even after the rank has stopped or died.  In a *timed step*, ftrain measures the waits for
+collectives, and ``sampling.py`` chooses those steps.  A *kernel* is a Python function that we
+register on one of torch's ``c10d`` operators.  The *host* is the rank's CPU side, and a *mark* is a
+CUDA event that shows how far the GPU has followed it.
+
+Where the flight recorder shows enough, as ``recording.py`` decides, most collectives run without
+any of our code:
+
+1. The script calls a collective, and torch's flight recorder notes it.
+2. If the rank then stands still, the heartbeat thread reads the recorder and the training thread's
+   stack (``stall_evidence.py``), and writes each group's counts and pending collective to the page.
+
+Otherwise ftrain records every collective itself, as it always does with sends and receives:
+
+1. torch's dispatcher calls our kernel (``hooks.py``, through ``wrapper.py``).
+2. Before the backend gets the call, ``recorder.py`` gives it the next number in its group.  On the
+   CPU, it writes the operation to the page at once.  On a GPU, the call is put between two marks.
+3. More hooks see the script wait for the operation, and ``step_timer.py`` charges that time to
+   waiting.
+4. The heartbeat thread polls ``recorder.py``, which asks gloo what has completed.  For a GPU,
+   ``gpu_operations.py`` tells from the marks which operation the GPU is waiting in.  The page is
+   updated with both.
+
+Either way, the agent reads the page at each of its polls, and reports a stalled rank's records to
+the coordinator (``launch/agent/rank_monitor.py``).
 
 Connection to the steps:
 
-- ``observer.py``, ``telemetry.py``: the observer, and its one handle on all that is recorded.
-- ``without_session.py``: drives that handle from the process group and the optimizer instead.
+- ``observer.py``: passes a Session's steps and phases to ``telemetry.py``.
+- ``without_session.py``: does the same from the process group and the optimizer of any script.
+- ``telemetry.py``: owns everything that records, and decides when hooks are installed.
 
 Collectives:
 
@@ -19,7 +46,7 @@ Collectives:
 - ``stall_evidence.py``: once the rank stalls, reports its incomplete collectives.
 - ``flight_recorder.py``: reads torch's flight recorder for that.
 - ``recording.py``: chooses between that and ``recorder.py``, and says what the latter costs.
-- ``counted_groups.py``: does with sequence numbers where the recorder's entries can't be read.
+- ``counted_groups.py``: uses sequence numbers where the flight recorder's entries can't be read.
 - ``gpu_progress.py``: follows how far the GPU has come, by CUDA events that a thread only queries.
 - ``gpu_operations.py``: tells from those events which collective the GPU waits in.
 - ``graph_captures.py``: notices collectives in CUDA graphs, whose replays nothing records.

@@ -1,8 +1,9 @@
 """Runs a Session's diagnosis in a script that has none, or has not created it yet.
 
 It lasts from the default process group's creation to its destruction, or until a Session takes
-over.  A step goes from one update to the next, as ``step_counter.py`` counts them.  The rank's
-phase stays one in which work may take any time, so the node's watchdog restarts nothing for it.
+over.  A step goes from one update to the next, as ``runtime/step/monitor/step_counter.py`` counts
+them.  The rank's phase stays one in which work may take any time, so the node's watchdog restarts
+nothing for it.  ``recovery/protocol/diagnosis/without_session.py`` judges the records.
 """
 
 from __future__ import annotations
@@ -33,11 +34,14 @@ from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry, is_want
 from ftrain.runtime.step.monitor.heartbeat import Heartbeat
 from ftrain.runtime.step.monitor.step_counter import StepCounter
 
-_ROLE_STEPS = 3  # by then each optimizer that updates in every step has done so
-_MEDIAN_STEPS = 32
+# The rank's role is settled after this many steps.  By then, each optimizer that updates in every
+# step has done so.
+_ROLE_STEPS = 3
+_MEDIAN_STEPS = 32  # the newest steps, whose median duration scales the hang timeout
 # Each step writes these, and reading a member from its enum is slow.
 _STEPS_DONE = int(Word.STEPS_DONE)
 _STEP_OFFSET = int(Word.TIMED_STEP_OFFSET)
+# The words of the page that this module or its heartbeat writes, and resets when it stops.
 _OWN_WORDS = (Word.GIL_BEAT, Word.STEPS_DONE, Word.STEP_MEDIAN_NS, Word.WITHOUT_SESSION)
 
 _current: ScriptDiagnosis | None = None
@@ -45,7 +49,10 @@ _current: ScriptDiagnosis | None = None
 
 @guarded(DIAGNOSIS)
 def diagnose_script(environment: RankEnvironment, counter: StepCounter | None) -> None:
-    """Call before the script runs.  Without a ``counter``, only hangs are diagnosed."""
+    """Prepare diagnosis for a script, if it is wanted.  Call it before the script runs.
+
+    ``counter`` tells of the optimizers' steps.  Without one, only hangs are diagnosed.
+    """
     global _current
     context = environment.monitor
     if context is None or not is_wanted(environment) or not dist.is_available():
@@ -60,7 +67,7 @@ def diagnose_script(environment: RankEnvironment, counter: StepCounter | None) -
 
 
 def end_script_diagnosis() -> None:
-    """A Session takes over."""
+    """End what :func:`diagnose_script` has begun, because a Session takes over."""
     global _current
     if _current is not None:
         _current.close()
@@ -68,7 +75,11 @@ def end_script_diagnosis() -> None:
 
 
 class ScriptDiagnosis:
-    """Opens the rank's telemetry with the default process group, and tells it of the steps."""
+    """Opens the rank's telemetry with the default process group, and tells it of the steps.
+
+    A rank has at most one.  It runs in the script's threads, through patches of torch.distributed
+    and the step counter's callbacks, and starts a heartbeat thread of its own.
+    """
 
     def __init__(self, page: TelemetryPage, environment: RankEnvironment) -> None:
         self._page = page
@@ -76,15 +87,16 @@ class ScriptDiagnosis:
         self._environment = environment
         self._telemetry: RankTelemetry | None = None
         self._heartbeat: Heartbeat | None = None
-        self._thread = 0  # that has created the process group
-        self._steps = 0  # since then
-        self._ended_ns = 0
+        self._thread = 0  # the thread that has created the process group
+        self._steps = 0  # the steps since then
+        self._ended_ns = 0  # when the newest one ended
         self._durations_ns: deque[int] = deque(maxlen=_MEDIAN_STEPS)
-        self._median_steps = 0  # at which the median was published
-        self._roles: dict[object, int] = {}  # of the parameters of each call of `step()`
-        self._warnings: list[str] = []
+        self._median_steps = 0  # the value of `_steps` when the median was last published
+        self._roles: dict[object, int] = {}  # by `turn`: the role that its optimizer gives
+        self._warnings: list[str] = []  # not yet shown
         self._patches = Patches(DIAGNOSIS)
-        # torch looks these up in its module, whichever name the script calls the public ones by.
+        # The script may have imported the public functions already.  So these private ones are
+        # patched, which torch looks up in its module when it creates or destroys a group.
         self._patches.wrap(dist.distributed_c10d, "_is_barrier_after_init", self._group_created)
         self._patches.wrap(dist.distributed_c10d, "_update_default_pg", self._default_changes)
 
@@ -95,14 +107,18 @@ class ScriptDiagnosis:
 
     @guarded(DIAGNOSIS)
     def add_optimizer(self, turn: object, optimizer: Optimizer) -> None:
-        """An optimizer is about to update.  Ranks are compared if all of their optimizers match."""
+        """Add an optimizer that is about to update to the rank's role.
+
+        Ranks are compared only if all of their optimizers match.  ``turn`` is the step counter's
+        key for the parameters that this call of ``step()`` updates.
+        """
         if self._telemetry is not None and self._steps < _ROLE_STEPS and turn not in self._roles:
             self._roles[turn] = optimizer_role(optimizer)
             self._telemetry.set_role(identifier(*self._roles.values()))
 
     @guarded(DIAGNOSIS)
     def end_step(self, step: int) -> None:
-        """The script has completed ``step`` steps, with those of its own checkpoint.
+        """Record a step.  The script has completed ``step``, counting those of its own checkpoint.
 
         The ranks' timed steps are matched by the count of this process, because not every rank may
         be able to tell at which step the script has resumed.
@@ -114,6 +130,8 @@ class ScriptDiagnosis:
         self._steps += 1
         self._words[_STEP_OFFSET] = step - self._steps
         self._words[_STEPS_DONE] = self._steps
+
+        # The first update only starts the timing, because the time before it includes the set-up.
         if self._steps == 1:
             telemetry.recording.announce(self._environment)  # no Session has taken over
             telemetry.begin_timing()
@@ -129,16 +147,21 @@ class ScriptDiagnosis:
             telemetry.set_phase(Phase.STEP)
 
     def _group_created(self, original: Callable[[], int]) -> int:
+        """Open the telemetry once the default group exists.  torch calls this for every group."""
         if self._telemetry is None and self._is_the_jobs_group():
             self._open_telemetry()
         return original()
 
     def _default_changes(self, original: Callable[[Any], None], group: Any) -> None:
+        """Close the telemetry before torch replaces or destroys the default group."""
         self._close_telemetry()
         original(group)
 
     def _is_the_jobs_group(self) -> bool:
-        """A script may form a group of only some ranks, or pretend to have one."""
+        """Whether the default group is real and has the launch's ranks.
+
+        A script may form a group of only some ranks, or pretend to have one.
+        """
         environment = self._environment
         place = dist.get_rank(), dist.get_world_size()
         is_fake = "fake" in backends().values()
@@ -155,6 +178,7 @@ class ScriptDiagnosis:
             self._heartbeat = Heartbeat(self._page, self._telemetry.poll, self._publish)
 
     def _close_telemetry(self) -> None:
+        """Stop recording, and reset the page so that a Session or a new group can count anew."""
         telemetry = self._telemetry
         if telemetry is None:
             return
@@ -170,7 +194,7 @@ class ScriptDiagnosis:
             self._page[word] = 0
 
     def _publish(self) -> None:
-        """Called by the heartbeat thread."""
+        """Publish the median step, and whether diagnosis has failed.  The heartbeat calls this."""
         self._page[Word.DIAGNOSIS_FAILED] = DIAGNOSIS.key in failed
         if self._steps != self._median_steps and self._durations_ns:
             self._median_steps = self._steps
@@ -178,6 +202,9 @@ class ScriptDiagnosis:
 
 
 def _is_in_backward() -> bool:
-    """On a GPU, an optimizer that is fused into the backward pass runs in autograd's thread."""
+    """Whether the calling thread is running a backward pass.
+
+    On a GPU, an optimizer that is fused into the backward pass steps in autograd's thread.
+    """
     core: Any = torch._C
     return bool(core._current_graph_task_id() >= 0)
