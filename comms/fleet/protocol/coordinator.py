@@ -1,29 +1,47 @@
-"""The fleet coordinator's machine: which replica groups are in, and what becomes of operations.
+"""The fleet coordinator's state machine: it decides which replica groups are in each view.
 
-While nothing changes it hears only link counters, and says nothing.  Theory of operation:
+``messages.py`` defines the terms, and ``peer.py`` is the other side.  Operations don't involve the
+coordinator: while nothing changes, it receives only link counters and sends nothing.
 
-* A **view** is one membership, under a number that is never used twice: whatever number is said to
-  anybody is in ``hard`` before.
-* **A failure.**  A peer tells that it lost a neighbour.  All are told to HALT; when all that are
-  not gone have said what they had under way, the next view is granted without the gone, together
-  with the decisions (:mod:`.verdicts`).
-* **Silence.**  Peers whose operations stand still say so; then everybody is pinged, and who does
-  not answer for ``silence_ticks`` is gone.  If all answer and it stands still all the same, all
-  connections are made anew.
-* **A dead link** between members that both answer halts the rings too, and the next view has an
-  order that avoids it (:mod:`.routing`).  Without one, a member goes after two failures to connect.
-* **Deadlines.**  While a peer reports that its wait is overdue, members that answer but wait for
-  nothing have not begun the operation.  They are removed after ``silence_ticks``.
-* **An orderly join or leave** stops nobody: the next ring is built beside the present one
-  (PREPARE), then all say what they have begun (HOLD), and the new view holds from the first
-  operation that nobody has begun.  What disturbs that only puts it off.
-* A member that was in a view never comes back in the same life (``incarnation``): a process that
-  was stopped and wakes is told to LEAVE.
-* **A new start.**  A fleet without members waits ``join_ticks`` for an absent group that has newer
-  state than all that are there (:mod:`.known_steps`).  If it first hears of one while it prepares
-  the view, it gathers again.
-* A new coordinator waits for the peers' reports; where they all stand in the view of ``hard``
-  nothing happens, else everybody halts once.
+**The start.**  GATHERING waits for enough groups, and then admits them by an orderly change.  It
+also waits up to ``join_ticks`` for an absent group that has newer state than all present ones
+(``known_steps.py``).  If such a group first reports during that change, gathering starts again.
+
+**An orderly change** (a join, a leave or a new ring order) lets the running operations go on:
+
+1. STEADY: a change is wanted.  The coordinator gives it the next number.
+2. PREPARING: the next view's peers connect its ring beside the running one.
+3. HOLDING: the peers start no more operations, and report which they have begun.
+4. INSTALLING: the view is *granted*, which means stored and announced.  It starts with the first
+   operation that nobody has begun.  When all peers use it, the phase is STEADY again.
+
+Trouble with the new ring in steps 2 and 3 only abandons the change, which is tried again later.
+Only a leave that no ring order allows ends in a halt.
+
+**A failure** of the running ring interrupts any of those phases:
+
+1. A peer reports a lost neighbour, or the coordinator finds a member gone or a link dead.
+2. HALTING: all peers stop their rings, and report the progress of their open operations.  The
+   coordinator waits until every member has either done so or is gone.
+3. INSTALLING: a view of the survivors is granted, with a verdict on each open operation
+   (``verdicts.py``).  Another failure leads back to step 2.
+
+Failures that break no connection are found as follows:
+
+- **Silence.**  While a peer reports a stall, all peers are pinged.  One that does not answer for
+  ``silence_ticks`` is gone.  If all answer and operations stay stuck, a halt reconnects the rings.
+- **A dead link** between two members that both answer causes a halt, and the next ring avoids it
+  (``routing.py``).  If no order does, one of the two is evicted after two failures to connect.
+- **Deadlines.**  While a peer reports that its wait is overdue, a member that waits for nothing has
+  not begun the operation.  It is evicted after ``silence_ticks``.
+
+**If the coordinator dies,** its successor starts in RECOVERING, from the stored state, and waits
+for the peers' reports.  If they all use the stored view and no change was in progress, it goes to
+STEADY.  Otherwise it halts the rings once.
+
+Two rules keep old processes and messages harmless.  A change's number is stored before it is sent,
+so no number is used twice.  And an incarnation that has dropped out of a view is never admitted
+again: a process that was paused and wakes up is told to LEAVE.
 """
 
 from __future__ import annotations
@@ -66,37 +84,43 @@ from ftrain.comms.protocol.waits import Wait
 
 
 class Phase(Enum):
-    """What the coordinator is busy with."""
+    """The coordinator's phase.  The module's docstring describes the transitions."""
 
-    RECOVERING = "recovering"  # it is new, and waits for the peers' reports
-    GATHERING = "gathering"  # there is no view yet
-    STEADY = "steady"
-    PREPARING = "preparing"
-    HOLDING = "holding"
-    HALTING = "halting"
-    INSTALLING = "installing"  # a view is granted, and not everybody uses it yet
+    RECOVERING = "recovering"  # it has taken over a stored view, and waits for the peers' reports
+    GATHERING = "gathering"  # the fleet has no members, and waits for enough groups to start
+    STEADY = "steady"  # all members use the newest view
+    PREPARING = "preparing"  # the next view's ring is being built
+    HOLDING = "holding"  # the peers report which operations they have begun
+    HALTING = "halting"  # the rings are being stopped after a failure
+    INSTALLING = "installing"  # a view is granted, and some peers don't use it yet
 
 
+# The order that the peers of a change get in each of its phases.
 _CHANGE_ORDERS = {
     Phase.PREPARING: Order.PREPARE,
     Phase.HOLDING: Order.HOLD,
     Phase.HALTING: Order.HALT,
 }
+# Tells the user what a fleet without any of its founders is waiting for.
 _FOUNDERS = "a replica group of the coordinator's launch, which may have the newest state"
 
 
 class FleetCoordinator:
-    """Decides for a fleet of replica groups with ``width`` ranks each.
+    """The state machine that decides a fleet's views.
+
+    ``comms/fleet/server.py`` owns it, and drives it from one event loop.  It receives
+    :class:`PeerStatus`, and sends :class:`FleetDirective` to peer numbers.  Its only effect is
+    :class:`Announce`.
 
     Args:
-        hard: what an earlier coordinator of the fleet stored.
-        members_min: with fewer no operation begins.
-        members_expected: so many are waited for (``gather_ticks`` at most) before the first view.
-        founders: the groups of the coordinator's launch, if any.  Only they count as expected, and
-            the fleet does not begin without one: it would adopt an older state from a joiner.
-
-    Receives :class:`PeerStatus` and :meth:`link_counters`; sends :class:`FleetDirective` to peer
-    numbers; its effects are :class:`Announce`.
+        hard: the state that an earlier coordinator of this fleet has stored, if any.
+        width: the number of ranks in each replica group.
+        members_min: with fewer members, no operation begins.
+        members_expected: the number of groups to wait for before the first view.
+        gather_ticks: the longest time to wait for ``members_expected``.
+        limits: the other timeouts.
+        founders: the groups of the coordinator's own launch, if any.  Only they count as expected.
+            The fleet does not start without one, because it would adopt a joiner's older state.
     """
 
     def __init__(
@@ -111,7 +135,7 @@ class FleetCoordinator:
         founders: Collection[int] = (),
     ) -> None:
         self._hard = hard or FleetHard()
-        self._stored = hard
+        self._stored_hard = hard  # the newest hard state that was handed out for storing
         self._width = width
         self._members_min = members_min
         self._members_expected = members_expected
@@ -120,24 +144,28 @@ class FleetCoordinator:
         self._limits = limits or Limits()
         self._router = RingRouter(self._limits.retry_ticks)
         self._peers = Peers(width, self._limits)
+
         self._phase = Phase.RECOVERING if self._hard.view.number else Phase.GATHERING
-        self._next = View()  # that is being prepared
-        self._ticks = 0  # in this phase
-        self._stuck_ticks = 0
-        self._gathered = 0  # members that wait for the first view
-        self._gathered_expected = 0  # those among them that count as expected
+        self._next = View()  # the view that is being prepared, if any
+        self._ticks = 0  # time in this phase
+        self._stuck_ticks = 0  # time for which some peer has reported Stall.STUCK
+
+        # What GATHERING has found so far.
+        self._gathered_count = 0  # groups that wait for the first view
+        self._expected_count = 0  # how many of them count towards members_expected
         self._steps = KnownSteps(self._hard.steps)
-        self._missing = ""  # in words, the absent groups that have newer state than those
-        self._misses_founders = False  # all of these are the launch's own, and so are on their way
+        self._missing_text = ""  # names the absent groups that have newer state, if any
+        self._only_founders_missing = False  # our own launch starts those, so they will come
+
         self._join_retries = JoinRetries(self._limits.change_ticks, self._limits.join_ticks)
-        self._late_ticks: dict[Member, int] = {}
-        self._unheeded = False  # something came that :meth:`ready` has to look at
-        self._sets: dict[int, frozenset[Member]] = {}  # by view
+        self._late_ticks: dict[Member, int] = {}  # time for which each has kept a peer overdue
+        self._has_new_input = False  # ready() has to run the phase's handler
+        self._member_sets: dict[int, frozenset[Member]] = {}  # _is_in's cache, by view number
         self._link_faults = LinkFaults(self._peers, width)
         self._silent_links = SilentLinks(self._peers, width, self._limits.silence_ticks)
         self._slow_links = SlowLinks(width)
         self._outbox = FleetOutbox(self._peers, width, members_min, self._is_in, self._why_waiting)
-        self._halted_for = ""
+        self._halt_reason = ""
         self._effects: list[object] = []
 
     @property
@@ -147,65 +175,72 @@ class FleetCoordinator:
 
     @property
     def hard(self) -> FleetHard:
-        """The newest hard state (persisted once :meth:`ready` was taken and done)."""
+        """The newest hard state.  It is stored only once the server has acted on :meth:`ready`."""
         return self._hard
 
     def waits(self, tick_s: float) -> list[Wait]:
-        """Why the members that are there don't train.  Changes nothing."""
+        """Return what keeps the present groups from training, for display.  This changes nothing.
+
+        ``tick_s`` is the length of a tick in seconds.
+        """
         gathering = self._phase is Phase.GATHERING
-        there = self._gathered if gathering else len(self._hard.view.members)
-        if self._hard.ended_s or not there:
+        present = self._gathered_count if gathering else len(self._hard.view.members)
+        if self._hard.ended_s or not present:
             return []
-        if there < self._members_min:
-            what = f"{self._members_min} replica groups (fleet.groups_min), with {there} present"
+        if present < self._members_min:
+            what = f"{self._members_min} replica groups (fleet.groups_min), with {present} present"
             return [Wait("groups", what, routine=gathering and self._ticks < self._gather_ticks)]
         if not gathering:
             return []
-        if not (there := self._gathered_expected):
+
+        expected = self._expected_count
+        if not expected:
             return [Wait("groups", _FOUNDERS, routine=self._ticks < self._gather_ticks)]
-        if self._missing:
+        if self._missing_text:
+            what = self._missing_text
             left_s = (self._limits.join_ticks - self._ticks) * tick_s
-            routine = self._misses_founders and self._ticks < self._gather_ticks
-            return [Wait("groups", self._missing, left_s, "fleet.join_timeout_s", routine=routine)]
-        what = f"all {self._members_expected} replica groups, with {there} present"
+            routine = self._only_founders_missing and self._ticks < self._gather_ticks
+            return [Wait("groups", what, left_s, "fleet.join_timeout_s", routine=routine)]
+        what = f"all {self._members_expected} replica groups, with {expected} present"
         left_s = (self._gather_ticks - self._ticks) * tick_s
         return [Wait("groups", what, left_s, "fleet.gather_s", routine=True)]
 
     # ------------------------------------------------------------------ inputs
 
     def tick(self) -> None:
-        """One unit of logical time has passed."""
+        """Advance all timers by one tick, and act on those that have expired."""
         self._ticks += 1
         self._peers.tick()
-        self._peers.forget(self._concerns)
+        self._peers.forget(self._is_in_any_view)
         members = self._hard.view.members
         self._stuck_ticks += any(s.stall is Stall.STUCK for s in self._peers.of(members))
         self._router.tick()
         self._join_retries.tick()
         self._silent_links.tick(members)
         self._effects += map(Announce, self._slow_links.notices(self._hard.view))
-        self._remove_late()
+        self._evict_late()
         self._advance()
 
     def receive(self, message: object) -> None:
-        """A peer's status."""
+        """Record a peer's status.  The next :meth:`ready` acts on it."""
         if isinstance(message, PeerStatus):
-            self._outbox.add(message.peer)  # if it says this again, it has not heard the answer
+            # Answer even a repeated status: the peer repeats it because it has missed the answer.
+            self._outbox.add(message.peer)
             if self._peers.accept(message):
                 self._check_number(message)
-                self._hear_step(message)
+                self._record_step(message)
                 if message.ended_s > self._hard.ended_s:
                     self._hard = replace(self._hard, ended_s=message.ended_s)
-        self._unheeded = True
+        self._has_new_input = True
 
     def link_counters(self, peer: int, counters: LinkCounters) -> None:
-        """A peer's report on the link to its right neighbour."""
+        """Record a peer's counters for the link to its right neighbour, to find slow links."""
         self._slow_links.receive(self._hard.view, peer, counters)
 
     def refuse(self, peer: int, incarnation: int, why: str) -> None:
         """Evict for good an incarnation that has sent an impossible message."""
         self._peers.give_up(peer, incarnation, f"it is broken: {why}")
-        self._unheeded = True
+        self._has_new_input = True
 
     def reorder(self, order: Sequence[int]) -> None:
         """Prefer this ring order of member numbers; unlisted members come last."""
@@ -218,55 +253,72 @@ class FleetCoordinator:
     def disconnected(self, peer: int, incarnation: int) -> None:
         """Record that a peer's connection has ended."""
         self._peers.disconnected(peer, incarnation)
-        self._unheeded = True
+        self._has_new_input = True
 
     def ready(self) -> Ready[FleetHard]:
-        """What has to be done now."""
-        if self._unheeded:  # once for all that came: each costs a look at every member
+        """Take the state to store, the directives to send after that, and the notices to announce.
+
+        The server calls this after each tick and each batch of messages.
+        """
+        # A phase's handler looks at every member, so it runs once for a whole batch of inputs.
+        if self._has_new_input:
             self._advance()
-        if (steps := self._steps.to_store()) is not self._hard.steps:
+        steps = self._steps.to_store()
+        if steps is not self._hard.steps:
             self._hard = replace(self._hard, steps=steps)
+
         messages = self._outbox.take(self._hard, self._next, _CHANGE_ORDERS.get(self._phase))
-        hard = self._hard if self._hard != self._stored else None
-        self._stored = self._hard
-        effects, self._effects = tuple(self._effects), []
+        hard = self._hard if self._hard != self._stored_hard else None
+        self._stored_hard = self._hard
+        effects = tuple(self._effects)
+        self._effects = []
         return Ready(hard, messages, effects)
 
-    # ------------------------------------------------------------------ phases
+    # ------------------------------------------------------------------ bookkeeping
 
     def _check_number(self, status: PeerStatus) -> None:
-        """Handle a view number above the stored one.  Numbers are stored before they are sent, so
-        before the first view it means a lost store and is adopted; later, a broken peer."""
+        """Handle a status that names a change with a higher number than the stored one.
+
+        Numbers are stored before they are sent.  So before the first view this means that the
+        stored state was lost, and the number is adopted.  Later it means that the peer is broken.
+        """
         claimed = (status.number, status.view, *(lost.number for lost in status.lost))
         if max(claimed) <= self._hard.number:
             return
         if self._hard.view.number or self._phase is not Phase.GATHERING:
             self.refuse(status.peer, status.incarnation, "it speaks of a change that never was")
         else:
+            # The cap leaves room for later changes, even if the claim is absurd.
             self._hard = replace(self._hard, number=min(max(claimed), NUMBER_MAX // 2))
 
-    def _hear_step(self, status: PeerStatus) -> None:
+    def _record_step(self, status: PeerStatus) -> None:
+        """Record a group's training step.  Only its rank 0 speaks for the group."""
         if status.peer % self._width:
             return
         group = Member(status.peer // self._width, status.incarnation)
-        began = self._steps.hear(group, status.state, leaving=status.leaving)
-        if began and self._is_in(group, self._hard.view):
+        began_training = self._steps.hear(group, status.state, leaving=status.leaving)
+        if began_training and self._is_in(group, self._hard.view):
             self._steps.view_changed((), {*self._hard.view.numbers})
 
-    def _concerns(self, member: Member) -> bool:
-        """Whether it matters that a member is gone."""
+    def _is_in_any_view(self, member: Member) -> bool:
+        """Return whether a member is in the current, the previous or the prepared view."""
         return any(
             self._is_in(member, view) for view in (self._hard.view, self._hard.before, self._next)
         )
 
     def _is_in(self, member: Member, view: View) -> bool:
-        found = self._sets.get(view.number)
-        if found is None:
-            found = self._sets[view.number] = frozenset(view.members)
-        return member in found
+        """Return whether this incarnation is in the view, in constant time."""
+        members = self._member_sets.get(view.number)
+        if members is None:
+            members = frozenset(view.members)
+            self._member_sets[view.number] = members
+        return member in members
+
+    # ------------------------------------------------------------------ phases
 
     def _advance(self) -> None:
-        self._unheeded = False
+        """Run the current phase's handler, and that of each phase to which it leads."""
+        self._has_new_input = False
         handlers = {
             Phase.RECOVERING: self._recovering,
             Phase.GATHERING: self._gathering,
@@ -276,69 +328,83 @@ class FleetCoordinator:
             Phase.HALTING: self._halting,
             Phase.INSTALLING: self._installing,
         }
-        for _ in handlers:  # as many as one input may pass through
+        # One input can lead through several phases.  The bound rules out an endless cycle.
+        for _ in handlers:
             before = self._phase
             handlers[before]()
             if self._phase is before:
                 return
 
     def _enter(self, phase: Phase, why: str = "") -> None:
-        self._phase, self._ticks, self._stuck_ticks = phase, 0, 0
-        self._sets.clear()
+        """Enter a phase, queue a directive for every peer, and announce ``why`` if it is given."""
+        self._phase = phase
+        self._ticks = 0
+        self._stuck_ticks = 0
+        self._member_sets.clear()
         if phase is not Phase.HALTING:  # silence timers keep running in a halt
             self._peers.rest()
         self._peers.accuse(set())
         self._outbox.add_all()
         if why:
-            self._say("fleet", why, view=self._hard.view.number)
+            self._announce("fleet", why, view=self._hard.view.number)
 
     def _recovering(self) -> None:
+        """Wait until each stored member has reported or is gone, then carry on or halt."""
         view = self._hard.view
-        broken = self._hard.halting or self._complaints(view)
+        broken = self._hard.halting or self._why_ring_broke(view)
         self._peers.ask(patiently=not broken and self._peers.at_ease(view.number))
-        if len(self._peers.of(view.members)) < len(self._peers.present(view.members)) * self._width:
+        reported = len(self._peers.of(view.members))
+        awaited = len(self._peers.present(view.members)) * self._width
+        if reported < awaited:
             return
-        if why := self._failure(view):
+        if why := self._why_failed(view):
             self._halt(why)
-        elif self._hard.halting or self._hard.before.number or self._behind(view.members):
+        elif self._hard.halting or self._hard.before.number or self._any_behind(view.members):
             self._halt("the coordinator is new, and a change was under way")
         else:
-            stands = "the coordinator is new, the fleet stands as it left it"
-            self._enter(Phase.STEADY, stands if view.members else "")
+            unchanged = "the coordinator is new, the fleet stands as it left it"
+            self._enter(Phase.STEADY, unchanged if view.members else "")
 
     def _gathering(self) -> None:
+        """Start the fleet once enough groups are there, and no newer state is worth a wait."""
         joiners = self._joiners()
         present = {joiner.member for joiner in joiners}
-        reason = self._why_gathering()
-        self._gathered = len(joiners)
+        old_reason = self._why_gathering()
+
+        self._gathered_count = len(joiners)
         expected = sum(map(self._is_expected, joiners))
-        if expected and not self._gathered_expected and self._founders:
-            self._ticks = 0  # the time to gather begins now
-        self._gathered_expected = expected
+        if expected and not self._expected_count and self._founders:
+            self._ticks = 0  # the timeouts count from the first founder's arrival
+        self._expected_count = expected
+
         missing = self._steps.missing(present)
-        self._missing = missing_text(missing, self._steps.highest(present)) if missing else ""
-        self._misses_founders = all(one.member in self._founders for one in missing)
-        if reason != self._why_gathering():
-            self._outbox.add_all()
-        late = self._ticks >= self._gather_ticks
-        enough = 1 if late else self._members_expected
+        self._missing_text = missing_text(missing, self._steps.highest(present)) if missing else ""
+        self._only_founders_missing = all(group.member in self._founders for group in missing)
+        if old_reason != self._why_gathering():
+            self._outbox.add_all()  # the waiting peers show the reason to their users
+
+        timed_out = self._ticks >= self._gather_ticks
+        enough = 1 if timed_out else self._members_expected
         awaits_state = missing and self._ticks < self._limits.join_ticks
         if expected >= enough and len(joiners) >= self._members_min and not awaits_state:
-            self._begin(joiners)
+            self._start_fleet(joiners)
         elif not joiners:
             self._ticks = 0
 
-    def _begin(self, joiners: tuple[Member, ...]) -> None:
-        if self._missing:
-            text = f"after fleet.join_timeout_s, the fleet no longer waits for {self._missing}"
-            self._say("warning", text)
+    def _start_fleet(self, joiners: tuple[Member, ...]) -> None:
+        """Prepare the first view of a fleet that has no members."""
+        if self._missing_text:
+            text = f"after fleet.join_timeout_s, the fleet no longer waits for {self._missing_text}"
+            self._announce("warning", text)
         self._steps.begin({joiner.member for joiner in joiners})
         self._prepare(joiners)
 
     def _is_expected(self, joiner: Member) -> bool:
+        """Return whether a joiner counts towards ``members_expected``."""
         return not self._founders or joiner.member in self._founders
 
     def _why_waiting(self, joiner: Member) -> str:
+        """Return the reason that a WAIT directive gives to a joiner."""
         if why := self._join_retries.why(joiner):
             return why
         if self._phase is Phase.GATHERING:
@@ -346,66 +412,92 @@ class FleetCoordinator:
         return "it admits a group once its members have answered"
 
     def _why_gathering(self) -> str:
-        if self._founders and not self._gathered_expected:
+        """Return what the fleet needs before it can start, in words for the user."""
+        if self._founders and not self._expected_count:
             return f"it waits for {_FOUNDERS}"
-        if self._gathered < self._members_min:
+        if self._gathered_count < self._members_min:
             return "it waits for more members (fleet.groups_min)"
-        if self._missing:
-            return f"it waits for {self._missing}"
+        if self._missing_text:
+            return f"it waits for {self._missing_text}"
         return "it waits for the other groups of the coordinator's launch (fleet.gather_s)"
 
     def _steady(self) -> None:
+        """Halt after a failure.  Otherwise prepare any leave, join or new order that is due."""
         members = self._hard.view.members
-        if why := self._failure(self._hard.view) or self._stands_still(members):
+        if why := self._why_failed(self._hard.view) or self._check_stalls(members):
             self._halt(why)
             return
         if not members:
             self._enter(Phase.GATHERING)
             return
-        stays = tuple(member for member in members if not self._peers.leaves(member))
+
+        staying = tuple(member for member in members if not self._peers.leaves(member))
         joiners = self._joiners()
-        if stays and len(stays) < len(members):
-            self._prepare(stays)  # alone: who leaves may do so in the middle of a round
-        elif joiners and (stays or not self._lacks_state(joiners)):
-            self._prepare((*stays, *joiners))
-        elif (wanted := self._router.wanted(stays)) != members:
+        if staying and len(staying) < len(members):
+            # A leave gets a change of its own.  It may take effect in the middle of a round
+            # (``rounds.py``), where nobody can join.
+            self._prepare(staying)
+        elif joiners and (staying or not self._lacks_state(joiners)):
+            # Joiners replace the last members only if that loses no newer state.
+            self._prepare((*staying, *joiners))
+        elif (wanted := self._router.wanted(staying)) != members:
             self._prepare(wanted, ordered=True)
 
     def _preparing(self) -> None:
-        if not self._put_off() and self._all_at(self._next.members, Stage.BUILT, Stage.HELD):
+        """Go on to HOLDING once every peer of the next view has built its ring."""
+        if self._abandon_if_failed():
+            return
+        if self._all_at(self._next.members, Stage.BUILT, Stage.HELD):
             self._enter(Phase.HOLDING)
 
     def _holding(self) -> None:
+        """Grant the next view once every peer of the old and the new view is holding."""
         holders = tuple({*self._hard.view.members, *self._next.members})
-        if not self._put_off() and self._all_at(holders, Stage.HELD):
-            shrinks = len(self._next.members) < len(self._hard.view.members)
-            if shrinks and self._send_back(self._next.members):
-                self._halt("the replica groups with the fleet's state leave")
-                return
-            if liars := ahead(self._peers.of(self._hard.view.members)):
-                why = f"it has begun more than {AHEAD_MAX} operations before the others"
-                self.refuse(liars[0].peer, liars[0].incarnation, why)
-                return
-            first = first_of(self._peers.of(holders))
-            self._grant(replace(self._next, first=first), before=self._hard.view)
+        if self._abandon_if_failed() or not self._all_at(holders, Stage.HELD):
+            return
+
+        shrinks = len(self._next.members) < len(self._hard.view.members)
+        if shrinks and self._send_back(self._next.members):
+            self._halt("the replica groups with the fleet's state leave")
+            return
+
+        # An absurd count would put the view's start where the other peers never arrive.
+        if too_far_ahead := ahead(self._peers.of(self._hard.view.members)):
+            why = f"it has begun more than {AHEAD_MAX} operations before the others"
+            self.refuse(too_far_ahead[0].peer, too_far_ahead[0].incarnation, why)
+            return
+
+        first = first_of(self._peers.of(holders))
+        self._grant(replace(self._next, first=first), before=self._hard.view)
 
     def _halting(self) -> None:
+        """Once all survivors have halted, decide their open operations and grant their view."""
+        # 1. Wait until each member has halted, is gone or is leaving.  The verdicts are safe only
+        # if they rest on the report of every survivor.
         self._peers.ask()
-        base = self._base()
+        base = self._base_view()
         reports = self._peers.of(base.members)
         self._peers.accuse({lost.peer for report in reports for lost in report.lost})
         survivors = tuple(m for m in self._peers.present(base.members) if not self._peers.leaves(m))
         if not self._all_at(survivors, Stage.HALTED):
-            self._give_up_unstoppable(survivors)
+            self._evict_unhalted(survivors)
             return
+
+        # 2. If the newest state has gone with the missing members, nobody continues.
         if len(survivors) < len(base.members) and self._send_back(survivors):
             survivors = ()
-        trusted, unconnected = True, []
+
+        # 3. A missing member explains broken connections.  If none is missing, blame the links.
+        trusted = True
+        unconnected: list[Link] = []
         if len(survivors) == len(base.members):
-            links = self._link_faults.corrupt_links(survivors, self._hard.view.number)
-            trusted, unconnected = not links, self._link_faults.unconnected_links(self._hard.view)
-            survivors = self._link_faults.evict_corrupting(survivors, links)
+            corrupt = self._link_faults.corrupt_links(survivors, self._hard.view.number)
+            trusted = not corrupt
+            unconnected = self._link_faults.unconnected_links(self._hard.view)
+            survivors = self._link_faults.evict_corrupting(survivors, corrupt)
         survivors = self._route(survivors, unconnected)
+
+        # 4. Grant the view, with the verdicts.
         reports = self._peers.of(survivors)
         view = View(
             self._hard.number,
@@ -418,47 +510,66 @@ class FleetCoordinator:
         self._grant(view, before=View())
 
     def _route(self, members: tuple[Member, ...], unconnected: list[Link]) -> tuple[Member, ...]:
-        """The ring after a halt: around the failed links, or else without a member if need be."""
-        view, router = self._hard.view, self._router
+        """Return the ring order after a halt, which avoids the failed links if possible.
+
+        If no order does, a member that has failed to connect twice in a row is evicted and left
+        out.
+        """
+        view = self._hard.view
+        router = self._router
         silent = self._silent_links.of(view) + self._silent_links.of(self._hard.before)
         self._silent_links.clear()
         dead = router.failed(silent, unconnected)
+
         detour = router.repair(members)
         unavoidable = self._link_faults.unbuilt(view) + ([] if detour else unconnected)
         ring = self._link_faults.evict_unreachable(
             detour or members, unavoidable, (view.number, self._hard.number), router.failed_links()
         )
         self._report_dead(dead, silent, ring, avoided=bool(detour))
-        return ring if len(ring) == len(members) else router.repair(ring) or ring
+        if len(ring) == len(members):
+            return ring
+        # An eviction makes new neighbours, whose link may have failed too.
+        return router.repair(ring) or ring
 
     def _report_dead(
         self, dead: list[Link], silent: list[Link], ring: Sequence[Member], *, avoided: bool
     ) -> None:
+        """Announce each ``dead`` link.  ``avoided`` says whether ``ring`` does without them."""
         numbers = [member.member for member in ring]
         for link in dead:
             notice = dead_link_notice(link, numbers, avoided=avoided, silent=link in silent)
             self._effects.append(Announce(notice))
 
     def _installing(self) -> None:
-        view, before = self._hard.view, self._hard.before
-        goers = (member for member in before.members if not self._is_in(member, view))
-        movers = (*view.members, *goers)
+        """Go to STEADY once every peer has moved to the granted view, or halt if that fails."""
+        view = self._hard.view
+        before = self._hard.before
+        leavers = (member for member in before.members if not self._is_in(member, view))
+        movers = (*view.members, *leavers)
         stayers = (member for member in before.members if self._is_in(member, view))
-        late = [m for m in stayers if self._peers.leaves(m) and self._behind((m,))]
-        if why := self._failure(view) or self._failure(before):
+        late_leavers = [m for m in stayers if self._peers.leaves(m) and self._any_behind((m,))]
+
+        if why := self._why_failed(view) or self._why_failed(before):
             self._halt(why)
-        elif late:  # it begins nothing more, and so never comes to where the view begins
-            self._halt(f"replica group {late[0].member} leaves")
-        elif not self._behind(self._peers.present(movers)):
+        elif late_leavers:
+            # This member asked to leave after the grant.  It begins no more operations, so it would
+            # never reach the one with which the view starts.
+            self._halt(f"replica group {late_leavers[0].member} leaves")
+        elif not self._any_behind(self._peers.present(movers)):
             self._hard = replace(self._hard, before=View())
             self._enter(Phase.STEADY)
             for link in self._router.connected(view.numbers):
                 self._effects.append(Announce(link_recovered_notice(link, "works again")))
-        else:  # perhaps some have yet to come to where it begins, which may take long
+        else:
+            # Some peers may have yet to reach the view's first operation, which can take long.  So
+            # only the time for which operations are stuck counts towards a halt.
             stuck = any(status.stall is Stall.STUCK for status in self._peers.of(movers))
-            self._stuck_ticks *= stuck
+            if not stuck:
+                self._stuck_ticks = 0
             self._peers.ask(patiently=self._ticks > self._limits.change_ticks and not stuck)
-            # After a halt they connect anew, and who can't says so only when its time is over.
+
+            # After a halt the peers reconnect, and report a failure only after their own timeout.
             ticks_max = self._limits.change_ticks if view.halted else self._limits.link_ticks
             if self._stuck_ticks > ticks_max:
                 self._halt("a new membership does not come about though every member answers")
@@ -466,62 +577,85 @@ class FleetCoordinator:
     # ------------------------------------------------------------------ changes
 
     def _prepare(self, members: tuple[Member, ...], *, ordered: bool = False) -> None:
+        """Begin an orderly change to a view of ``members``.
+
+        With ``ordered``, the ring has exactly their order.  Otherwise it avoids failed links.
+        """
         number = self._hard.number + 1
         self._hard = replace(self._hard, number=number)
-        ring = members if ordered else self._router.detour(members) or members
+        ring = members if ordered else (self._router.detour(members) or members)
         places = tuple(status.place for status in self._peers.of(ring))
         self._next = View(number, ring, places)
         self._enter(Phase.PREPARING)
 
-    def _put_off(self) -> bool:
-        """Whether the change that is being prepared had to be given up."""
+    def _abandon_if_failed(self) -> bool:
+        """Abandon the orderly change if it can't succeed, and return whether that happened.
+
+        PREPARING and HOLDING call this first.  After True, the coordinator is in another phase.
+        """
         view = self._hard.view
         joiners = [member for member in self._next.members if not self._is_in(member, view)]
         reorders = not joiners and len(self._next.members) == len(view.members)
         stuck = any(status.stall is Stall.STUCK for status in self._peers.of(view.members))
         # Retrying a dead link takes a connection timeout, in which nobody waits for an answer.
         self._peers.ask(patiently=reorders and self._phase is Phase.PREPARING and not stuck)
-        if why := self._failure(view):
+
+        # 1. A failure of the running ring takes precedence.
+        if why := self._why_failed(view):
             self._halt(why)
             return True
-        broken = [joiner for joiner in joiners if not self._peers.present((joiner,))]
-        late = self._ticks > self._limits.change_ticks or self._link_faults.has_failed(self._next)
-        leaves = any(self._peers.leaves(member) for member in self._next.members)
+
+        # 2. Look for a reason to give up the next view.
+        gone_joiners = [joiner for joiner in joiners if not self._peers.present((joiner,))]
+        timed_out = self._ticks > self._limits.change_ticks
+        ring_failed = timed_out or self._link_faults.has_failed(self._next)
+        has_leaver = any(self._peers.leaves(member) for member in self._next.members)
         outdated = not view.members and self._steps.found_newer_state(self._next.numbers)
-        if not (broken or late or leaves or outdated):
+        if not (gone_joiners or ring_failed or has_leaver or outdated):
             return False
         if outdated:
             self._steps.cancel_begin(self._next.numbers)
-        unconnected = [] if broken else self._link_faults.unconnected_links(self._next)
+
+        # 3. Remember the links that failed, so that the next attempt can take a detour.
+        unconnected = [] if gone_joiners else self._link_faults.unconnected_links(self._next)
         dead = self._router.failed((), unconnected)
         detour = self._router.detour(self._next.members) if unconnected else None
         self._report_dead(dead, [], detour or view.members, avoided=bool(detour))
-        if unconnected and not (detour or joiners or reorders):  # the leaver can't wait for ever
+        if unconnected and not (detour or joiners or reorders):
+            # The change is a leave, which can't be postponed for ever.
             self._halt("the members that stay can't connect")
             return True
         if reorders or not detour:
             self._router.end_attempt()
         if reorders and not detour:
             self._router.abandon(self._next.numbers)
-        if broken:
-            self._refuse_joiners(broken)
-        elif late and not detour and self._limits.join_ticks:
+
+        # 4. Keep the joiners that failed out of the next attempt.
+        if gone_joiners:
+            self._refuse_joiners(gone_joiners)
+        elif ring_failed and not detour and self._limits.join_ticks:
             self._postpone_joiners(joiners, unconnected)
-        elif late and not detour:
+        elif ring_failed and not detour:
             self._refuse_joiners(joiners)
+
+        # 5. A new change number makes the peers discard the prepared ring and end their hold.
         self._next = View()
         self._hard = replace(self._hard, number=self._hard.number + 1)
         self._enter(Phase.STEADY if self._hard.view.number else Phase.GATHERING)
         return True
 
     def _lacks_state(self, members: Sequence[Member]) -> bool:
-        """Whether a fleet of only these would have to wait for a group with newer state."""
+        """Return whether a fleet of only ``members`` would wait for a group with newer state."""
         may_wait = self._limits.join_ticks and not self._hard.ended_s
-        return bool(may_wait and self._steps.missing({one.member for one in members}))
+        return bool(may_wait and self._steps.missing({group.member for group in members}))
 
     def _send_back(self, members: Sequence[Member]) -> bool:
-        """Have the ``members`` that are left join again, if the newest state has gone before they
-        got it.  They would go on from their own at once; returns whether that was so."""
+        """Evict the remaining ``members`` if none has the newest state, and return whether so.
+
+        That happens when joiners lose their last donor before the state transfer.  They would
+        otherwise train on at once from their own older state.  When they rejoin, GATHERING makes
+        them wait for the newer one.
+        """
         if not self._lacks_state(members):
             return False
         for member in members:
@@ -531,42 +665,58 @@ class FleetCoordinator:
         return True
 
     def _refuse_joiners(self, joiners: Sequence[Member]) -> None:
-        """A refused joiner has to come back as a new incarnation."""
+        """Evict these joiners.  Each has to come back as a new incarnation."""
         for joiner in joiners:
             for peer in self._peers.numbers(joiner):
                 why = "it could not be connected with the others: it has to join again"
                 self._peers.give_up(peer, joiner.incarnation, why)
 
     def _postpone_joiners(self, joiners: Sequence[Member], unconnected: Sequence[Link]) -> None:
-        """The joiners at the failed links try again later, and the others at once without them."""
+        """Make the joiners at the failed links try again later, so that the others can join now.
+
+        If no joiner is at a failed link, all are suspects.  Founders are postponed only if no other
+        group is a suspect.  A joiner that has failed for ``join_ticks`` is refused for good.
+        """
         members = {member.member: member for member in self._next.members}
-        across = {a: members[b] for link in unconnected for a, b in (link, link[::-1])}
-        suspects = [one for one in joiners if one.member in across] or joiners
-        for joiner in [one for one in suspects if one.member not in self._founders] or suspects:
+        other_end = {a: members[b] for link in unconnected for a, b in (link, link[::-1])}
+        suspects = [joiner for joiner in joiners if joiner.member in other_end] or joiners
+        non_founders = [joiner for joiner in suspects if joiner.member not in self._founders]
+
+        for joiner in non_founders or suspects:
             why = "it can't connect with the other groups in time: check their network"
-            if other := across.get(joiner.member):
+            if other := other_end.get(joiner.member):
                 why = self._link_faults.explain(joiner, other, self._next.number)
-            if not self._join_retries.why(joiner):
-                self._say("warning", f"replica group {joiner.member} can't join yet: {why}")
-            if not self._join_retries.failed(joiner, why):
+            if not self._join_retries.why(joiner):  # warn only of its first failure
+                self._announce("warning", f"replica group {joiner.member} can't join yet: {why}")
+            will_retry = self._join_retries.failed(joiner, why)
+            if not will_retry:
                 for peer in self._peers.numbers(joiner):
                     self._peers.give_up(peer, joiner.incarnation, why, Farewell.UNFIT)
 
     def _halt(self, why: str) -> None:
+        """Begin a change that stops all rings.  It replaces any change in progress."""
         self._hard = replace(self._hard, number=self._hard.number + 1, halting=True)
-        self._next, self._halted_for = View(), why
+        self._next = View()
+        self._halt_reason = why
         self._enter(Phase.HALTING)
 
     def _grant(self, view: View, before: View) -> None:
+        """Make ``view`` the current one, and go to INSTALLING.
+
+        ``before`` is the view in which operations are still finishing, or ``View()`` after a halt.
+        """
         old = self._hard.view
         seen = {m.member: m for m in (*self._hard.seen, *view.members)}
-        why = self._halted_for if view.halted else ""
-        dropped = {
+        why = self._halt_reason if view.halted else ""
+
+        # The members that drop out without having asked to leave, each with the reason.  They count
+        # as lost until they rejoin, or until the fleet starts again without any members.
+        failed = {
             member.member: self._peers.why_gone(member) or why
             for member in {*old.members} - {*view.members}
             if view.halted and not self._peers.leaves(member)
         }
-        lost = {*old.lost, *dropped} - {*view.numbers} if old.members else set()
+        lost = {*old.lost, *failed} - {*view.numbers} if old.members else set()
         view = replace(view, lost=tuple(sorted(lost)))
         self._hard = replace(
             self._hard,
@@ -580,16 +730,22 @@ class FleetCoordinator:
         self._next = View()
         self._enter(Phase.INSTALLING)
         self._effects.append(
-            Announce(view_change_notice(old, view, dropped, why, self._members_min))
+            Announce(view_change_notice(old, view, failed, why, self._members_min))
         )
 
-    def _base(self) -> View:
-        """The view that the survivors go on from; before all have switched, the old one."""
-        view, before = self._hard.view, self._hard.before
-        staying = self._peers.present([one for one in before.members if self._is_in(one, view)])
-        return before if before.number and self._behind(staying) else view
+    def _base_view(self) -> View:
+        """Return the view from whose members the survivors of a halt are taken.
 
-    def _give_up_unstoppable(self, members: Sequence[Member]) -> None:
+        If the halt has interrupted an orderly change before all staying members had switched, that
+        is the old view.  Its operations may still be open, and a joiner has no part in them.
+        """
+        view = self._hard.view
+        before = self._hard.before
+        staying = self._peers.present([m for m in before.members if self._is_in(m, view)])
+        return before if before.number and self._any_behind(staying) else view
+
+    def _evict_unhalted(self, members: Sequence[Member]) -> None:
+        """Evict the peers that have not stopped their rings within ``halt_ticks``."""
         if self._ticks <= self._limits.halt_ticks:
             return
         for status in self._peers.of(members):
@@ -597,95 +753,117 @@ class FleetCoordinator:
                 why = "it answers, but its ring does not stop"
                 self._peers.give_up(status.peer, status.incarnation, why)
 
-    # ------------------------------------------------------------------ who is there
+    # ------------------------------------------------------------------ failures and joiners
 
-    def _failure(self, view: View) -> str:
-        """Why a view can't go on as it is; empty: it can."""
+    def _why_failed(self, view: View) -> str:
+        """Return why a view can't go on as it is, or "" if it can."""
         silent = (
             f"no data gets from replica group {a} to {b}" for a, b in self._silent_links.of(view)
         )
-        return self._absence(view.members) or self._complaints(view) or next(silent, "")
+        return self._why_absent(view.members) or self._why_ring_broke(view) or next(silent, "")
 
-    def _absence(self, members: Sequence[Member]) -> str:
+    def _why_absent(self, members: Sequence[Member]) -> str:
+        """Describe the first of ``members`` that is gone, or return "" if none is."""
         for member in members:
             if why := self._peers.why_gone(member):
                 return f"replica group {member.member} is gone: {why}"
         return ""
 
-    def _complaints(self, view: View) -> str:
+    def _why_ring_broke(self, view: View) -> str:
+        """Describe the first report of a lost neighbour in the view's rings, or return ""."""
         for status in self._peers.of(view.members):
             for lost in status.lost:
-                if lost.number == view.number:  # not one that was only prepared
+                if lost.number == view.number:  # a ring that was only prepared does not count
                     return f"peer {status.peer} lost peer {lost.peer}: {lost.why}"
         return ""
 
-    def _stands_still(self, members: Sequence[Member]) -> str:
-        """Ask who is there while operations make no progress; why nothing helps but a halt."""
+    def _check_stalls(self, members: Sequence[Member]) -> str:
+        """Ping the peers while any reports a stall.  Return a reason to halt, or "" if none."""
         stalls = {status.stall for status in self._peers.of(members)}
         if stalls <= {Stall.NO}:
             self._stuck_ticks = 0
             self._peers.rest()
             return ""
+
+        # Waiting for a slow member to begin is normal, so it gets the longer timeout.
         self._peers.ask(patiently=Stall.STUCK not in stalls)
-        if why := self._absence(members):
+        if why := self._why_absent(members):
             return why
-        if Stall.NO in stalls:  # some still move, and others wait for them
+        if Stall.NO in stalls:  # some peers are not stalled, and the others may be waiting for them
             self._stuck_ticks = 0
         elif self._stuck_ticks > self._limits.link_ticks:
             return "operations stand still though every member answers"
         return ""
 
-    def _remove_late(self) -> None:
-        """Remove the members that keep another one waiting beyond its deadline."""
-        before, self._late_ticks = self._late_ticks, {}
+    def _evict_late(self) -> None:
+        """Evict the members that keep another one waiting beyond its deadline."""
+        # A member's count starts again unless it is late on every tick.
+        previous_ticks = self._late_ticks
+        self._late_ticks = {}
         statuses = self._peers.of(self._hard.view.members)
-        overdue = next((one for one in statuses if one.stall is Stall.OVERDUE), None)
+        overdue = next((status for status in statuses if status.stall is Stall.OVERDUE), None)
         if overdue is None or self._phase is Phase.HALTING:
             return
+
         for member in self._hard.view.members:
-            # Peers that use another view do not take part in that operation.
-            stalls = {one.stall for one in self._peers.of((member,)) if one.view == overdue.view}
+            # Peers that use another view do not take part in the overdue operation.
+            stalls = {s.stall for s in self._peers.of((member,)) if s.view == overdue.view}
+            # A member is late if one of its ranks waits for nothing, and none is overdue itself.
             if Stall.NO not in stalls or Stall.OVERDUE in stalls:
                 continue
-            self._late_ticks[member] = before.get(member, 0) + 1
+            self._late_ticks[member] = previous_ticks.get(member, 0) + 1
             if self._late_ticks[member] > self._limits.silence_ticks:
                 for peer in self._peers.numbers(member):
                     why = "it kept the others waiting beyond their deadline"
                     self._peers.give_up(peer, member.incarnation, why)
 
     def _joiners(self) -> tuple[Member, ...]:
+        """Return the groups that may be admitted now, and refuse those that never can be.
+
+        A candidate has all its ranks connected, in a newer incarnation than any that was in a view.
+        """
         newest = {member.member: member.incarnation for member in self._hard.seen}
-        found = [
+        candidates = [
             member
             for member in self._peers.complete()
             if member.incarnation > newest.get(member.member, -1) and not self._peers.leaves(member)
         ]
         # A joiner that came before the founders does not decide which settings are right.
-        first = next(filter(self._is_expected, found), None)
-        fitting = [member for member in found if self._fits(member, first or member)]
+        first_expected = next(filter(self._is_expected, candidates), None)
+        fitting = [
+            member for member in candidates if self._check_joiner(member, first_expected or member)
+        ]
         return tuple(filter(self._join_retries.is_due, fitting))
 
-    def _fits(self, joiner: Member, first: Member) -> bool:
-        """Refuse a joiner whose settings differ from the fleet's (if empty, from ``first``'s)."""
+    def _check_joiner(self, joiner: Member, first: Member) -> bool:
+        """Return whether a joiner may be admitted, and refuse it if not.
+
+        The run must not have ended, and the joiner's matching settings must equal the members'.  In
+        a fleet without members, they must equal those of the joiner ``first``.
+        """
         others = self._hard.view.members or (first,)
-        model = next((found[0] for one in others if (found := self._peers.of((one,)))), None)
-        terms = self._peers.of((joiner,))[0].terms
-        wanted = model.terms if model is not None else terms
+        reported = (self._peers.of((member,)) for member in others)
+        reference = next((statuses[0] for statuses in reported if statuses), None)
+        settings = self._peers.of((joiner,))[0].terms
+        fleet_settings = reference.terms if reference is not None else settings
         run_ended = self._hard.ended_s > 0
-        refused = refusal(joiner.member, terms, wanted, run_ended=run_ended)
+        refused = refusal(joiner.member, settings, fleet_settings, run_ended=run_ended)
         if refused is None:
             return True
+
+        why, farewell = refused
         for peer in self._peers.numbers(joiner):
-            self._peers.give_up(peer, joiner.incarnation, *refused)
+            self._peers.give_up(peer, joiner.incarnation, why, farewell)
             self._outbox.add(peer)
-        self._say("warning", f"replica group {joiner.member} is not let in: {refused[0]}")
+        self._announce("warning", f"replica group {joiner.member} is not let in: {why}")
         return False
 
-    def _behind(self, members: Sequence[Member]) -> bool:
-        """Whether any of ``members`` does not use the newest view yet."""
+    def _any_behind(self, members: Sequence[Member]) -> bool:
+        """Return whether any peer of ``members`` does not use the newest view yet."""
         return any(s.view < self._hard.view.number for s in self._peers.of(members))
 
     def _all_at(self, members: Sequence[Member], *stages: Stage) -> bool:
+        """Return whether every peer of ``members`` is at one of ``stages`` in this change."""
         return all(
             self._stage_of(peer) in stages for m in members for peer in self._peers.numbers(m)
         )
@@ -693,5 +871,5 @@ class FleetCoordinator:
     def _stage_of(self, peer: int) -> Stage:
         return self._peers.stage(peer, self._hard.number)
 
-    def _say(self, kind: str, text: str, **data: object) -> None:
+    def _announce(self, kind: str, text: str, **data: object) -> None:
         self._effects.append(Announce(Notice(kind, text, data)))

@@ -1,4 +1,11 @@
-"""How far each replica group has come, and which ones a fleet that starts again waits for."""
+"""Tracks each replica group's step, so that a fleet that starts again waits for the newest state.
+
+Groups train without the coordinator, and don't report each step.  So the step of a group that is
+marked as ``training`` is only a lower bound: the group may be any distance ahead.  The step becomes
+final when the group leaves in order, or when others go on without it.
+
+In this file, groups are identified by their member numbers.
+"""
 
 from __future__ import annotations
 
@@ -10,97 +17,122 @@ from ftrain.comms.fleet.protocol.messages import GroupState, KnownStep, Member
 
 
 class KnownSteps:
-    """The coordinator's record of each group's step, which outlasts the group and the launch.
+    """The coordinator's record of each group's step.  ``FleetCoordinator`` owns it.
 
-    A group that trains says nothing, and needs no coordinator.  So its step is only a lower bound
-    until it leaves in order, or until others go on without it.
+    The record is part of the coordinator's hard state, so it outlasts the group and the launch.
+    ``stored`` is what an earlier coordinator got from :meth:`to_store`.
     """
 
     def __init__(self, stored: Iterable[KnownStep] = ()) -> None:
-        self._known = {one.member: one for one in stored}
-        self._stored = tuple(self._known.values())
-        self._changed = False
-        # The groups that were known at a start, which has included them or waited for them.
+        self._groups = {known.member: known for known in stored}
+        self._stored = tuple(self._groups.values())
+        self._changed = False  # _stored is out of date in a way that is worth a write
+        # The groups that were known at a start of the fleet, and so were included or waited for.
         self._considered: set[int] = set()
 
     def to_store(self) -> tuple[KnownStep, ...]:
-        """What the next coordinator has to know.  Steps in between cause no write."""
+        """Return the records for the hard state, as the same object until they have to be stored.
+
+        The progress of a group that keeps training causes no write.
+        """
         if self._changed:
-            self._stored = tuple(one for _, one in sorted(self._known.items()))
+            self._stored = tuple(known for _, known in sorted(self._groups.items()))
             self._changed = False
         return self._stored
 
     def hear(self, group: Member, state: GroupState, *, leaving: bool) -> bool:
-        """Take what a group says about its state; returns whether it has begun to train."""
-        before = self._known.get(group.member)
+        """Record the state that a group reports, and return whether it has just begun to train.
+
+        ``leaving`` says that the group has asked for an orderly leave, which makes its step final.
+        """
+        before = self._groups.get(group.member)
         if state.step < 0:
             return False
-        now = KnownStep(group.member, group.incarnation, state.step, state.trains and not leaving)
+
+        training = state.trains and not leaving
+        after = KnownStep(group.member, group.incarnation, state.step, training)
         if before is not None and not state.trains:
+            # The group reports the state that it started with.  Within one incarnation that is
+            # nothing new, and must not clear the mark that begin() has set.
             if before.incarnation == group.incarnation:
                 return False
-            if state.restarted:  # the steps since its snapshot are not worth waiting for
-                now = replace(now, step=max(now.step, before.step), training=before.training)
-        self._known[group.member] = now
-        still_trains = state.trains and before is not None and before.training and now.training
-        self._changed |= now != before and not still_trains
-        return state.trains and now.training and not still_trains
+            # A group that has crashed and restored its snapshot keeps its step and its mark.  It
+            # has lost only the steps since that snapshot, which don't justify a wait for others.
+            if state.restarted:
+                after = replace(after, step=max(after.step, before.step), training=before.training)
+        self._groups[group.member] = after
+
+        still_trains = state.trains and before is not None and before.training and after.training
+        self._changed |= after != before and not still_trains
+        return state.trains and after.training and not still_trains
 
     def view_changed(self, before: Collection[int], members: Collection[int]) -> None:
-        """The groups ``before`` have become ``members``."""
-        steps = [one.step for one in self._of(members) if one.training]
+        """Make the steps of the groups outside ``members`` final, if one of ``members`` trains on.
+
+        The coordinator calls this when it grants a view, with the old view's groups as ``before``.
+        It also calls it when a member begins to train, with an empty ``before``.
+        """
+        steps = [known.step for known in self._records_of(members) if known.training]
         if not steps:
-            # Those that have gone trained last, and may go on without a coordinator.
-            self._changed |= any(one.training for one in self._of(before))
+            # No member trains on, so the groups that have gone trained last.  They stay marked,
+            # since they may go on without a coordinator, and their newest steps are stored.
+            self._changed |= any(known.training for known in self._records_of(before))
             return
-        for one in list(self._known.values()):
-            if one.training and one.member not in members:
-                step = max(one.step, *steps) if one.member in before else one.step
-                self._known[one.member] = replace(one, step=step, training=False)
+
+        for known in list(self._groups.values()):
+            if known.training and known.member not in members:
+                # A group that has just dropped out was training in step with the members.
+                step = max(known.step, *steps) if known.member in before else known.step
+                self._groups[known.member] = replace(known, step=step, training=False)
                 self._changed = True
 
     def highest(self, members: Collection[int]) -> int:
-        """The highest step of these groups."""
-        return max((one.step for one in self._of(members)), default=0)
+        """Return the highest known step of these groups, or 0 if none is known."""
+        return max((known.step for known in self._records_of(members)), default=0)
 
     def missing(self, present: Collection[int]) -> list[KnownStep]:
-        """The absent groups that have, or may have, newer state than all ``present`` ones."""
-        here = self._of(present)
-        if not here or any(one.training for one in here):
+        """Return the absent groups that have, or may have, newer state than all ``present`` ones.
+
+        A lead of up to ``FEW_STEPS`` does not count.  Nobody is missing if one of the present
+        groups was training last, or if none of them reports its step.
+        """
+        records = self._records_of(present)
+        if not records or any(known.training for known in records):
             return []
-        enough = self.highest(present) + FEW_STEPS
-        absent = (one for _, one in sorted(self._known.items()) if one.member not in present)
-        return [one for one in absent if one.training or one.step > enough]
+        threshold = self.highest(present) + FEW_STEPS
+        absent = (known for _, known in sorted(self._groups.items()) if known.member not in present)
+        return [known for known in absent if known.training or known.step > threshold]
 
     def begin(self, present: Collection[int]) -> None:
-        """The fleet begins with the newest state of ``present``.
+        """Record that the fleet starts from the newest state of the ``present`` groups.
 
-        It forgets the groups that it has waited for in vain, so that no later start waits again.
-        The others still count, in case ``present`` later come back with older state.
+        The groups that have that state are marked as training.  Absent groups that were waited for
+        in vain are forgotten, so that no later start waits for them again.  The other absent groups
+        still count, in case the present ones later come back with older state.
         """
-        self._considered.update(self._known)
+        self._considered.update(self._groups)
         highest = self.highest(present)
         awaited = self.missing(present)
-        for one in list(self._known.values()):
-            if one.member not in present and (one.training or one in awaited):
-                del self._known[one.member]
-            elif one.member in present and one.step == highest:
-                self._known[one.member] = replace(one, training=True)
+        for known in list(self._groups.values()):
+            if known.member not in present and (known.training or known in awaited):
+                del self._groups[known.member]
+            elif known.member in present and known.step == highest:
+                self._groups[known.member] = replace(known, training=True)
             else:
                 continue
             self._changed = True
 
     def found_newer_state(self, present: Collection[int]) -> bool:
-        """Whether a group that was unknown at :meth:`begin` has newer state than ``present``."""
-        enough = self.highest(present) + FEW_STEPS
-        new = self._known.keys() - self._considered
-        return any(one.step > enough for one in self._of(new))
+        """Return whether a group that was unknown at :meth:`begin` is ahead of ``present``."""
+        threshold = self.highest(present) + FEW_STEPS
+        newcomers = self._groups.keys() - self._considered
+        return any(known.step > threshold for known in self._records_of(newcomers))
 
     def cancel_begin(self, present: Collection[int]) -> None:
-        """The fleet does not begin with the state of ``present`` after all."""
-        for one in self._of(present):
-            self._known[one.member] = replace(one, training=False)
+        """Clear the training marks of ``present``, because their start has been abandoned."""
+        for known in self._records_of(present):
+            self._groups[known.member] = replace(known, training=False)
         self._changed = True
 
-    def _of(self, members: Collection[int]) -> list[KnownStep]:
-        return [self._known[member] for member in members if member in self._known]
+    def _records_of(self, members: Collection[int]) -> list[KnownStep]:
+        return [self._groups[member] for member in members if member in self._groups]

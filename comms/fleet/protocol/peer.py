@@ -1,8 +1,29 @@
-"""One peer's machine in a fleet: does what the coordinator wants, and says how far it is.
+"""A peer's state machine: it follows the coordinator's directives, and reports its progress.
 
-It holds no operation itself: its engine (:class:`ftrain.comms.fleet.fleet.Fleet`, or the
-simulation) has the ring and what is under way in it, and answers each effect by the input that the
-effect names.
+The machine has no ring and no operations.  Those belong to its *engine*, which is
+:class:`ftrain.comms.fleet.fleet.Fleet` or a simulation.  The machine asks the engine for work
+through *effects*, the dataclasses below, and the engine answers by calling the method that the
+effect names.  ``messages.py`` defines the other terms.
+
+An orderly change (a join, a leave or a new ring order) takes a peer through these steps:
+
+1. PREPARE: :class:`Build` connects the next ring beside the running one.  The stage becomes BUILT.
+   A peer that is leaving has no place in that ring, and skips this step.
+2. HOLD: :class:`Hold` keeps new operations off the ring.  The stage becomes HELD, and the status
+   says which operations have begun.  If no RUN follows within ``hold_ticks``, the peer releases the
+   hold itself and is BUILT again, so that a dead coordinator does not stop training.
+3. RUN: :class:`Switch` finishes the earlier operations in the old ring, and moves to the new one.
+   The status has the new view, and the stage is NONE again.
+
+A failure takes it through these, from any stage:
+
+1. The engine calls :meth:`FleetPeer.lost` if it noticed the failure, and the status reports that.
+2. HALT: :class:`Halt` stops the ring.  The stage becomes HALTED, and the status has the progress of
+   each open operation.  A halt has no timeout, because only the coordinator can decide them.
+3. RUN: :class:`Install` applies the verdicts, and connects the survivors' ring.  The status has the
+   new view, and the stage is NONE again.
+
+A directive with a higher change number abandons the change in progress.  LEAVE ends the machine.
 """
 
 from __future__ import annotations
@@ -28,81 +49,94 @@ from ftrain.comms.fleet.protocol.messages import (
 from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.protocol.ready import Address, Ready
 
-COORDINATOR = "coordinator"
+COORDINATOR = "coordinator"  # the address of every message that a peer sends
 
 
 @dataclass(frozen=True, slots=True)
 class Build:
-    """Make the ring of the next view, beside the present one. Answer: ``built`` or ``lost``."""
+    """Connect the next view's ring beside the running one.  Answer: ``built`` or ``lost``."""
 
     view: int
-    ring: tuple[int, ...]  # peers, in order
-    places: tuple[Place, ...]  # of this one and its neighbours
+    ring: tuple[int, ...]  # the lane's peers, in ring order
+    places: tuple[Place, ...]  # the addresses of at least this peer and its neighbours
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Put no further operation on the ring. Answer: ``held``, what the ring had at most."""
+    """Put no further operation on the ring.  Answer: ``held``, with the operations begun so far."""
 
-    number: int
+    number: int  # the change that this hold belongs to
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """End the hold; with ``drop``, also discard the ring prepared for the next view."""
+    """End the hold.  With ``drop``, also discard the ring built for the next view.  No answer."""
 
     drop: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """Stop the ring, drop the one beside. Answer: ``halted``, everything that was under way."""
+    """Stop the ring, and discard a prepared one.  Answer: ``halted``, with the open operations."""
 
-    number: int
+    number: int  # the change that this halt belongs to
 
 
 @dataclass(frozen=True, slots=True)
 class Install:
-    """Settle what was under way as decided, make the ring of the view and go on in it; with no
-    ``ring`` there is none. Answer: ``moved`` or ``lost``."""
+    """After a halt: apply the ``decisions``, connect the view's ring, and continue in it.
+
+    If ``ring`` is empty, this peer has no place in the view and connects nothing.  The fields are
+    those of :class:`FleetDirective`.  Answer: ``moved`` or ``lost``.
+    """
 
     view: int
     ring: tuple[int, ...]
     places: tuple[Place, ...]
     members: tuple[int, ...]
-    first: Counts  # where who never was in a view begins
+    first: Counts  # where a peer that was never in a view starts to number its operations
     decisions: tuple[Decision, ...]
-    waiting: bool
-    lost: tuple[int, ...] = ()  # members that are not back
+    waiting: bool  # the view has too few members, so begin no operation
+    lost: tuple[int, ...] = ()  # the members that have failed and not rejoined
 
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """Once everything before ``first`` is over, go on in the ring that was built for the view.
+    """After a hold: finish the operations before ``first``, then move to the prepared ring.
 
-    Answer: ``moved``; or ``refused`` when an operation from there on is whole here, which it can be
-    only if the hold was over.
+    Answer: ``moved``, or ``refused`` if this peer already has the whole result of an operation that
+    belongs to the new view.  That can happen only if its hold had timed out.
     """
 
     view: int
     members: tuple[int, ...]
     first: Counts
-    waiting: bool
-    lost: tuple[int, ...] = ()  # members that are not back
+    waiting: bool  # the view has too few members, so begin no operation
+    lost: tuple[int, ...] = ()  # the members that have failed and not rejoined
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Leave the fleet for good, in this incarnation. No answer."""
+    """End this incarnation's part in the fleet for good.  No answer."""
 
     reason: str
     farewell: Farewell
 
 
 class FleetPeer:
-    """The machine of one peer, in one incarnation.
+    """The state machine of one incarnation of a peer.
 
-    Receives :class:`FleetDirective`; sends :class:`PeerStatus` to the coordinator.
+    It receives :class:`FleetDirective` and sends :class:`PeerStatus`.  A rank's ``Fleet`` owns it,
+    and ``comms/fleet/link.py`` drives it from the thread that talks to the coordinator.  It is not
+    thread-safe.
+
+    Args:
+        place: this peer's number, incarnation and addresses.
+        terms: the settings that must match in all members.
+        launch: identifies the launch that this peer belongs to.
+        resend_ticks: the time after which an unacknowledged status is sent again.
+        hold_ticks: the longest time for which a hold waits for the coordinator.
+        state: the training state that the replica group starts with.
     """
 
     def __init__(
@@ -115,19 +149,20 @@ class FleetPeer:
         hold_ticks: int = 10,
         state: GroupState = GroupState(),  # noqa: B008 - it is frozen
     ) -> None:
-        who = place.node, place.incarnation, 1, place
-        self._status = PeerStatus(*who, terms=terms, launch=launch, state=state)
-        self._state = state
+        self._status = PeerStatus(
+            place.node, place.incarnation, 1, place, terms=terms, launch=launch, state=state
+        )
+        self._state = state  # may be newer than the one in the status
         self._resend_ticks = resend_ticks
         self._hold_ticks = hold_ticks
-        self._held_ticks = 0
-        self._since_ticks = 0
-        self._heard = 0
-        self._due = True
-        self._wanted: FleetDirective | None = None
-        self._busy: object = None  # the effect that has not been answered
+        self._held_ticks = 0  # time spent in the stage HELD
+        self._ticks_since_sent = 0
+        self._acknowledged = 0  # the newest status sequence that the coordinator has confirmed
+        self._send_due = True  # the status has changed since it was last sent
+        self._directive: FleetDirective | None = None  # the newest one
+        self._pending: object = None  # the effect that the engine has yet to answer
         self._over = False
-        self.why_waiting = ""  # to be let in, if the coordinator has said
+        self.why_waiting = ""  # the coordinator's reason for not admitting this peer yet
         self._effects: list[object] = []
 
     @property
@@ -143,179 +178,228 @@ class FleetPeer:
     # ------------------------------------------------------------------ inputs
 
     def tick(self) -> None:
-        """One unit of logical time has passed."""
-        self._since_ticks += 1
+        """Advance the timers by one tick, and end a hold that has lasted too long."""
+        self._ticks_since_sent += 1
         self._held_ticks = self._held_ticks + 1 if self._status.stage is Stage.HELD else 0
-        if self._held_ticks > self._hold_ticks and self._busy is None:
-            self._effects.append(Release(drop=False))  # nobody may wait long for a coordinator
-            self._change(stage=Stage.BUILT)
+        if self._held_ticks > self._hold_ticks and self._pending is None:
+            # The coordinator may be dead, and training must not wait for its successor.  The
+            # prepared ring is kept, in case the change goes on.
+            self._effects.append(Release(drop=False))
+            self._update_status(stage=Stage.BUILT)
 
     def connected(self) -> None:
-        """There is a connection to a coordinator, perhaps another one, whose pings begin anew."""
-        self._change(pong=0)
+        """Send the status again, because a connection to a coordinator has just been made.
+
+        The coordinator may be a new one, which counts its pings from zero.
+        """
+        self._update_status(pong=0)
 
     def receive(self, message: object) -> None:
         """Follow a directive of the coordinator, unless it is stale."""
         if not isinstance(message, FleetDirective) or self._over:
             return
-        mine = (message.peer, message.incarnation) == (
+
+        is_mine = (message.peer, message.incarnation) == (
             self._status.peer,
             self._status.incarnation,
         )
-        steps = (Order.PREPARE, Order.HOLD, Order.HALT)
-        done = message.order in steps and message.number <= self._status.view
-        if message.order is Order.HALT and isinstance(self._busy, Install):
-            done = done or message.number <= self._busy.view  # it would stop the ring that follows
-        if not mine or message.number < self._status.number or done:
-            return  # stale
-        self._heard = max(self._heard, message.heard)
+        # A step of a change is obsolete once this peer uses the view that the change led to.
+        change_orders = (Order.PREPARE, Order.HOLD, Order.HALT)
+        is_obsolete = message.order in change_orders and message.number <= self._status.view
+        if message.order is Order.HALT and isinstance(self._pending, Install):
+            # A late copy of the HALT that led to this Install would stop the new ring.
+            is_obsolete = is_obsolete or message.number <= self._pending.view
+        if not is_mine or message.number < self._status.number or is_obsolete:
+            return
+
+        self._acknowledged = max(self._acknowledged, message.heard)
         if message.ping > self._status.pong:
-            self._change(pong=message.ping)
+            self._update_status(pong=message.ping)
         if message.number > self._status.number:
             self._begin_change(message)
         if message.order is Order.WAIT:
             self.why_waiting = message.reason
-        self._wanted = message
-        self._pursue()
+        self._directive = message
+        self._advance()
 
     def built(self, view: int) -> None:
-        """Answer to :class:`Build`."""
-        if isinstance(self._busy, Build) and self._busy.view == view:
-            self._busy = None
-            self._change(stage=Stage.BUILT)
-            self._pursue()
+        """Record that the engine has connected the ring of ``view``, as :class:`Build` asked."""
+        if isinstance(self._pending, Build) and self._pending.view == view:
+            self._pending = None
+            self._update_status(stage=Stage.BUILT)
+            self._advance()
 
     def held(self, number: int, counts: Counts) -> None:
-        """Answer to :class:`Hold`."""
-        if isinstance(self._busy, Hold) and self._busy.number == number:
-            self._busy = None
-            self._change(stage=Stage.HELD, counts=counts)
+        """Record that the engine holds for change ``number``, having begun ``counts``."""
+        if isinstance(self._pending, Hold) and self._pending.number == number:
+            self._pending = None
+            self._update_status(stage=Stage.HELD, counts=counts)
 
     def halted(self, number: int, counts: Counts, ops: tuple[OpState, ...]) -> None:
-        """Answer to :class:`Halt`."""
-        if isinstance(self._busy, Halt) and self._busy.number == number:
-            self._busy = None
-            self._change(stage=Stage.HALTED, counts=counts, ops=ops)
+        """Record that the engine has halted for change ``number``, with ``ops`` still open."""
+        if isinstance(self._pending, Halt) and self._pending.number == number:
+            self._pending = None
+            self._update_status(stage=Stage.HALTED, counts=counts, ops=ops)
 
     def moved(self, view: int) -> None:
-        """Answer to :class:`Install` and :class:`Switch`; true even if it comes too late."""
+        """Record that the engine uses ``view``, as :class:`Install` or :class:`Switch` asked.
+
+        The view is recorded even if a newer change has begun meanwhile, because the coordinator has
+        to know which view each peer really uses.
+        """
         if view <= self._status.view:
             return
-        lost = tuple(lost for lost in self._status.lost if lost.number >= view)
-        self._change(view=view, lost=lost, stall=Stall.NO, unacknowledged=None)
-        if isinstance(self._busy, Install | Switch) and self._busy.view == view:
-            self._busy = None
-            self._change(stage=Stage.NONE, counts=(), ops=())
-            self._pursue()
+
+        # Failures of older rings don't matter any more.
+        lost = tuple(report for report in self._status.lost if report.number >= view)
+        self._update_status(view=view, lost=lost, stall=Stall.NO, unacknowledged=None)
+        if isinstance(self._pending, Install | Switch) and self._pending.view == view:
+            self._pending = None
+            self._update_status(stage=Stage.NONE, counts=(), ops=())
+            self._advance()
 
     def refused(self, view: int) -> None:
-        """Answer to :class:`Switch`."""
+        """Report that the engine can't obey a :class:`Switch` to ``view``.
+
+        The peer reports itself as lost in that view, which makes the coordinator halt all rings.
+        """
         self.lost(view, self._status.peer, "it began more than was agreed on")
 
     def lost(
         self, view: int, peer: int, why: str, *, reached: bool = True, garbled: bool = False
     ) -> None:
-        """Report a neighbour as lost or unreachable; also answers the effects that need it."""
+        """Report that the ring of ``view`` broke or could not be built, because of ``peer``.
+
+        The engine calls this at any time, and as the answer to a failed :class:`Build` or
+        :class:`Install`.  :class:`Lost` explains the arguments.
+        """
         if view < self._status.view:
             return
         lost = Lost(peer, why[:WHY_CHARS_MAX], view, reached, garbled)
-        if all((one.peer, one.number) != (peer, view) for one in self._status.lost):
-            self._change(lost=(*self._status.lost, lost)[-LOST_MAX:])
+        if all((report.peer, report.number) != (peer, view) for report in self._status.lost):
+            self._update_status(lost=(*self._status.lost, lost)[-LOST_MAX:])
 
     def stall(self, stall: Stall) -> None:
-        """Record whether operations currently make progress."""
+        """Record whether operations make progress.  The engine calls this on every tick."""
         if stall is not self._status.stall:
-            self._change(stall=stall)
+            self._update_status(stall=stall)
 
     def unacknowledged(self, neighbour: int | None) -> None:
-        """The neighbour whose host acknowledges no data, as of now; None if the link works."""
+        """Record the neighbour whose host acknowledges no data, or None if the link works."""
         if neighbour != self._status.unacknowledged:
-            self._change(unacknowledged=neighbour)
+            self._update_status(unacknowledged=neighbour)
 
     def holds(self, state: GroupState) -> None:
-        """Record the group's state.  A new step alone causes no message: the next one has it."""
+        """Record the training state that the replica group has.  This is unrelated to a hold.
+
+        A new step alone sends no message, so training causes no traffic to the coordinator.  The
+        step goes out with the next change of the status.
+        """
         self._state = state
         if state.trains != self._status.state.trains:
-            self._change()
+            self._update_status()
 
     def leave(self, *, ended_s: float = 0.0) -> None:
-        """This member wants to go, in order: it begins nothing more.  ``ended_s``: unix time at
-        which it has made the run's last step, as all have."""
+        """Ask for an orderly leave.  The caller must begin no more operations.
+
+        ``ended_s`` is the Unix time at which all groups finished the run's last step, or 0.
+        """
         if not self._status.leaving:
-            self._change(leaving=True, ended_s=ended_s)
+            self._update_status(leaving=True, ended_s=ended_s)
 
     def ready(self) -> Ready[None]:
-        """What has to be done now."""
-        late = self._heard < self._status.sequence and self._since_ticks >= self._resend_ticks
+        """Take the status to send and the effects to perform.  Call this after each input."""
+        is_unacknowledged = self._acknowledged < self._status.sequence
+        must_resend = is_unacknowledged and self._ticks_since_sent >= self._resend_ticks
         messages: tuple[tuple[Address, object], ...] = ()
-        if (self._due or late) and not self._over:
-            self._due, self._since_ticks = False, 0
+        if (self._send_due or must_resend) and not self._over:
+            self._send_due = False
+            self._ticks_since_sent = 0
             messages = ((COORDINATOR, self._status),)
-        effects, self._effects = tuple(self._effects), []
+
+        effects = tuple(self._effects)
+        self._effects = []
         return Ready(None, messages, effects)
 
-    # ------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------ transitions
 
     def _begin_change(self, directive: FleetDirective) -> None:
-        """Discard the previous view change's ring and hold, unless a halt will do that."""
-        beside = self._status.stage in (Stage.BUILT, Stage.HELD)
-        if directive.order is not Order.HALT and (beside or isinstance(self._busy, Build | Hold)):
+        """Start on a new change.  Discard the last one's ring and hold, unless a halt does that."""
+        is_prepared = self._status.stage in (Stage.BUILT, Stage.HELD)
+        is_preparing = isinstance(self._pending, Build | Hold)
+        if directive.order is not Order.HALT and (is_prepared or is_preparing):
             self._effects.append(Release(drop=True))
-        self._busy = None
-        self._change(number=directive.number, stage=Stage.NONE)
+        self._pending = None
+        self._update_status(number=directive.number, stage=Stage.NONE)
 
-    def _pursue(self) -> None:
-        """Take the next step towards what is wanted."""
-        wanted, stage = self._wanted, self._status.stage
-        if wanted is None or self._over:
+    def _advance(self) -> None:
+        """Start the next effect that the newest directive calls for.
+
+        LEAVE and HALT interrupt a pending effect.  The other orders wait for its answer.
+        """
+        directive = self._directive
+        stage = self._status.stage
+        if directive is None or self._over:
             return
-        if wanted.order is Order.LEAVE:
+        if directive.order is Order.LEAVE:
             self._over = True
-            self._effects.append(Leave(wanted.reason, wanted.farewell))
-        elif wanted.order is Order.HALT:
-            if stage is not Stage.HALTED and not isinstance(self._busy, Halt):
-                self._begin(Halt(wanted.number))
-        elif self._busy is not None:
+            self._effects.append(Leave(directive.reason, directive.farewell))
+        elif directive.order is Order.HALT:
+            if stage is not Stage.HALTED and not isinstance(self._pending, Halt):
+                self._start_effect(Halt(directive.number))
+        elif self._pending is not None:
             return
-        elif wanted.order in (Order.PREPARE, Order.HOLD):
-            if stage is Stage.NONE and self._has_place(wanted):
-                self._begin(Build(wanted.view, wanted.ring, wanted.places))
-            elif wanted.order is Order.HOLD and stage is not Stage.HELD:
-                self._begin(Hold(wanted.number))
-        elif wanted.order is Order.RUN:
-            self._run(wanted)
+        elif directive.order in (Order.PREPARE, Order.HOLD):
+            if stage is Stage.NONE and self._has_place(directive):
+                self._start_effect(Build(directive.view, directive.ring, directive.places))
+            elif directive.order is Order.HOLD and stage is not Stage.HELD:
+                self._start_effect(Hold(directive.number))
+        elif directive.order is Order.RUN:
+            self._enter_view(directive)
 
-    def _run(self, wanted: FleetDirective) -> None:
-        ring = wanted.ring if self._has_place(wanted) else ()
-        if wanted.view > self._status.view and wanted.halted:
-            self._begin(
+    def _enter_view(self, directive: FleetDirective) -> None:
+        """Follow a RUN: move to its view, by Install after a halt and by Switch after a hold."""
+        ring = directive.ring if self._has_place(directive) else ()
+        if directive.view > self._status.view and directive.halted:
+            self._start_effect(
                 Install(
-                    wanted.view,
+                    directive.view,
                     ring,
-                    wanted.places,
-                    wanted.members,
-                    wanted.first,
-                    wanted.decisions,
-                    wanted.waiting,
-                    wanted.lost,
+                    directive.places,
+                    directive.members,
+                    directive.first,
+                    directive.decisions,
+                    directive.waiting,
+                    directive.lost,
                 )
             )
-        elif wanted.view > self._status.view:
-            goal = wanted.view, wanted.members, wanted.first, wanted.waiting, wanted.lost
-            self._begin(Switch(*goal))
+        elif directive.view > self._status.view:
+            self._start_effect(
+                Switch(
+                    directive.view,
+                    directive.members,
+                    directive.first,
+                    directive.waiting,
+                    directive.lost,
+                )
+            )
         elif self._status.stage in (Stage.BUILT, Stage.HELD):
+            # The coordinator confirms the current view, so the prepared one is not needed.
             self._effects.append(Release(drop=True))
-            self._change(stage=Stage.NONE)
+            self._update_status(stage=Stage.NONE)
 
-    def _has_place(self, wanted: FleetDirective) -> bool:
-        return self._status.peer in wanted.ring and self._status.place in wanted.places
+    def _has_place(self, directive: FleetDirective) -> bool:
+        """Return whether this incarnation of the peer is in the directive's ring."""
+        return self._status.peer in directive.ring and self._status.place in directive.places
 
-    def _begin(self, effect: object) -> None:
-        self._busy = effect
+    def _start_effect(self, effect: object) -> None:
+        """Hand an effect to the engine, and remember that its answer is outstanding."""
+        self._pending = effect
         self._effects.append(effect)
 
-    def _change(self, **fields: object) -> None:
+    def _update_status(self, **fields: object) -> None:
+        """Set these fields and the newest group state in the status, and have it sent."""
         sequence = self._status.sequence + 1
         status = replace(self._status, sequence=sequence, state=self._state)
         self._status = replace(status, **fields)  # type: ignore[arg-type]
-        self._due = True
+        self._send_due = True

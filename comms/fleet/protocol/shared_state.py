@@ -1,17 +1,18 @@
-"""What the peers of a lane agree on when they make their states equal, without moving a byte.
+"""Elects the state that all peers of a lane take, and plans who fetches which blocks from whom.
 
-Every peer brings an :class:`Offer`: what it has, as digests of blocks of its tensors.  All get all
-offers, and :func:`agree` makes the same :class:`Plan` of them everywhere.
+``comms/fleet/shared_state.py`` moves the data.  Each peer makes an :class:`Offer` of its *content*,
+which lists its tensors with a digest of each block.  Every peer gets all offers, and computes the
+same :class:`Plan` from them with :func:`agree`:
 
-* **Elected** is one whole content.  If somebody is SEND_ONLY, it is theirs, whatever its revision.
-  Else those count that are ENFORCE_POPULAR and have the newest revision among these: the content
-  that most of them have, of equally popular ones that of the lowest member.  So a member that
-  lags behind has no say, and bits that flipped are outvoted by two others.
-* **Who fetches what**: of every tensor the blocks that differ, from any peer that has them and may
-  send, also one that lags behind.  The next block goes to the donor that has the least to send so
-  far, large blocks first; so no two donors of everything differ by more than a block.
+1. **One whole content is elected.**  That of a SEND_ONLY peer wins, whatever its revision.
+   Otherwise the ENFORCE_POPULAR peers with the newest revision vote.  The most common content wins,
+   and a tie goes to the lowest member.  So a member that lags behind has no vote, and two members
+   outvote one with a flipped bit.
+2. **Each peer fetches the blocks that differ.**  A *donor* is any peer that has the block and may
+   send, even one that lags behind.  Each block, largest first, goes to the donor with the fewest
+   bytes to send so far.  So the loads of donors that have everything differ by at most a block.
 
-Shared state that is elected by its hashes is PCCL's (Keiblinger et al., arXiv:2505.14065), which
+Electing shared state by its hashes comes from PCCL (Keiblinger et al., arXiv:2505.14065), which
 compares and sends whole tensors, from one donor.
 """
 
@@ -28,15 +29,15 @@ BLOCK_BYTES = 1024 * 1024
 _NAMED_MAX = 4  # tensors named in an error message
 
 BlockId = tuple[int, int]
-"""Position of a tensor in its content, number of the block in the tensor."""
+"""The index of a tensor in its content, and the index of a block in that tensor."""
 
 
 class Role(Enum):
-    """What a peer's content counts for."""
+    """How a peer takes part in the election and transfer of shared state."""
 
-    ENFORCE_POPULAR = "enforce_popular"  # it votes, and may send
-    SEND_ONLY = "send_only"  # it is the truth
-    RECEIVE_ONLY = "receive_only"  # for nothing, and nobody gets any of it
+    ENFORCE_POPULAR = "enforce_popular"  # the peer votes, and may send
+    SEND_ONLY = "send_only"  # the peer's state wins without a vote
+    RECEIVE_ONLY = "receive_only"  # the peer neither votes nor sends
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +52,11 @@ class TensorEntry:
 
     @property
     def form(self) -> tuple[object, ...]:
-        """What has to be equal on all members."""
+        """The properties that have to be equal on all members, whatever the tensor's values."""
         return self.dtype, self.shape, self.nbytes, len(self.digests)
 
     def span(self, block: int) -> tuple[int, int]:
-        """The block's first byte, and the one behind its last."""
+        """Return the byte offsets at which a block starts and stops."""
         return block * BLOCK_BYTES, min(self.nbytes, (block + 1) * BLOCK_BYTES)
 
     def __str__(self) -> str:
@@ -68,29 +69,31 @@ Content = tuple[TensorEntry, ...]
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What one peer brings; ``expects``: that everybody has the same already."""
+    """The state that one peer has, and its role in the election."""
 
     member: int
     revision: int
     role: Role
     content: Content
+    # The peer expects to have the elected content already; else it is an error.
     expects: bool = False
 
     @property
     def sends(self) -> bool:
-        """Whether others may get blocks from it."""
+        """Whether other peers may fetch blocks from this one."""
         return self.role is not Role.RECEIVE_ONLY
 
     def has(self, block: BlockId, digest: bytes) -> bool:
-        """Whether the offered ``block`` has this digest."""
+        """Return whether the offered ``block`` has this digest."""
         return self.content[block[0]].digests[block[1]] == digest
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The elected content and the transfers that spread it; identical on all members.
+    """The elected content and the transfers that spread it.  It is identical on all members.
 
-    ``fetches``: for each member that lacks something, for each donor the blocks it gets from there.
+    ``fetches[receiver][donor]`` has the blocks that one member fetches from another.  Members that
+    lack nothing are left out.
     """
 
     revision: int
@@ -99,43 +102,46 @@ class Plan:
     offers: tuple[Offer, ...] = field(repr=False)
 
     def digest(self, block: BlockId) -> bytes:
-        """The digest of a block of the elected content."""
+        """Return the digest of a block of the elected content."""
         return self.content[block[0]].digests[block[1]]
 
     def holders(self, block: BlockId) -> tuple[int, ...]:
-        """Every member that has a block of the elected content and may send it."""
+        """Return every member that has a block of the elected content and may send it."""
         return _holders(self.offers, block, self.digest(block))
 
     def lacks(self, member: int) -> tuple[str, ...]:
-        """Keys of the tensors of which a member lacks blocks."""
+        """Return the keys of the tensors of which a member lacks blocks."""
         blocks = {block for part in self.fetches.get(member, {}).values() for block in part}
         return tuple(self.content[n].key for n in sorted({number for number, _ in blocks}))
 
 
 def agree(offers: Iterable[Offer]) -> Plan:
-    """Make the plan from one offer per member, in any order.
+    """Return the plan for one offer from each member, given in any order.
 
-    Raises StateError, with the same text on all of them: their tensors have different keys, dtypes
-    or shapes, two that are SEND_ONLY differ, nobody's content counts, or there is something to
-    fetch though somebody expected that there is not.
+    Raises StateError, with the same text on all members, if:
+
+    - their tensors differ in keys, dtypes or shapes;
+    - two SEND_ONLY offers differ;
+    - all offers are RECEIVE_ONLY; or
+    - an offer with ``expects`` differs from the elected content.
     """
     ordered = tuple(sorted(offers, key=lambda offer: offer.member))
     _check_forms(ordered)
     elected = _elect(ordered)
     _check_drift(ordered, elected)
-    return Plan(elected.revision, elected.content, _spread(ordered, elected), ordered)
+    return Plan(elected.revision, elected.content, _assign_donors(ordered, elected), ordered)
 
 
 def lacking(content: Content, elected: Content) -> tuple[BlockId, ...]:
-    """The blocks of ``elected`` that ``content``, of the same form, does not have."""
+    """Return the blocks in which ``content`` differs from ``elected``, which has the same form."""
     if content == elected:
         return ()
     return tuple(
-        (number, block)
-        for number, (mine, wanted) in enumerate(zip(content, elected, strict=True))
-        if mine.digests != wanted.digests
+        (tensor, block)
+        for tensor, (own, wanted) in enumerate(zip(content, elected, strict=True))
+        if own.digests != wanted.digests
         for block, digest in enumerate(wanted.digests)
-        if mine.digests[block] != digest
+        if own.digests[block] != digest
     )
 
 
@@ -143,11 +149,11 @@ def lacking(content: Content, elected: Content) -> tuple[BlockId, ...]:
 
 
 def _elect(offers: Sequence[Offer]) -> Offer:
-    """One of the offers with the elected content and revision."""
-    truths = [offer for offer in offers if offer.role is Role.SEND_ONLY]
-    if truths:
-        _check_truths(truths)
-        return truths[0]
+    """Return one of the offers that have the winning content and revision."""
+    send_only = [offer for offer in offers if offer.role is Role.SEND_ONLY]
+    if send_only:
+        _check_send_only(send_only)
+        return send_only[0]
     eligible = _eligible(offers)
     if not eligible:
         members = _members(offer.member for offer in offers)
@@ -158,21 +164,24 @@ def _elect(offers: Sequence[Offer]) -> Offer:
 
 
 def _eligible(offers: Sequence[Offer]) -> list[Offer]:
+    """Return the offers that have a vote: the ENFORCE_POPULAR ones of the newest revision."""
     voters = [offer for offer in offers if offer.role is Role.ENFORCE_POPULAR]
     newest = max((voter.revision for voter in voters), default=0)
     return [voter for voter in voters if voter.revision == newest]
 
 
 def _most_popular(eligible: Sequence[Offer]) -> Offer:
+    """Return the lowest member's offer among those with the most common content."""
     votes = Counter(offer.content for offer in eligible)
     return max(eligible, key=lambda offer: (votes[offer.content], -offer.member))
 
 
-def _check_truths(truths: Sequence[Offer]) -> None:
-    first = truths[0]
-    for other in truths[1:]:
-        numbers = dict.fromkeys(number for number, _ in lacking(other.content, first.content))
-        keys = [first.content[number].key for number in numbers]
+def _check_send_only(send_only: Sequence[Offer]) -> None:
+    """Raise StateError unless all SEND_ONLY offers have the same content and revision."""
+    first = send_only[0]
+    for other in send_only[1:]:
+        tensors = dict.fromkeys(tensor for tensor, _ in lacking(other.content, first.content))
+        keys = [first.content[tensor].key for tensor in tensors]
         if keys or other.revision != first.revision:
             what = _named(keys) if keys else f"revisions {first.revision} and {other.revision}"
             raise StateError(
@@ -182,11 +191,12 @@ def _check_truths(truths: Sequence[Offer]) -> None:
 
 
 def _check_drift(offers: Sequence[Offer], elected: Offer) -> None:
-    drifted: dict[int, list[str]] = {}
+    """Raise StateError if a peer that expects no change differs from the elected content."""
+    drifted: dict[int, list[str]] = {}  # by member, the keys of the tensors that differ
     for offer in offers:
         if offer.expects:
-            for number in dict.fromkeys(n for n, _ in lacking(offer.content, elected.content)):
-                drifted.setdefault(offer.member, []).append(elected.content[number].key)
+            for tensor in dict.fromkeys(n for n, _ in lacking(offer.content, elected.content)):
+                drifted.setdefault(offer.member, []).append(elected.content[tensor].key)
     if drifted:
         where = "; ".join(f"{_named(keys)} on member {m}" for m, keys in drifted.items())
         raise StateError(
@@ -198,9 +208,12 @@ def _check_drift(offers: Sequence[Offer], elected: Offer) -> None:
 # ------------------------------------------------------------------ who gets what from whom
 
 
-def _spread(offers: Sequence[Offer], elected: Offer) -> dict[int, dict[int, tuple[BlockId, ...]]]:
-    loads = {offer.member: 0 for offer in offers if offer.sends}  # bytes
-    known: dict[BlockId, tuple[int, ...]] = {}
+def _assign_donors(
+    offers: Sequence[Offer], elected: Offer
+) -> dict[int, dict[int, tuple[BlockId, ...]]]:
+    """Choose the least loaded donor for each block that a member lacks (``Plan.fetches``)."""
+    loads = {offer.member: 0 for offer in offers if offer.sends}  # bytes to send, by donor
+    holders: dict[BlockId, tuple[int, ...]] = {}  # a cache, as many members lack the same blocks
     fetches: dict[int, dict[int, tuple[BlockId, ...]]] = {}
 
     def size(block: BlockId) -> int:
@@ -208,20 +221,21 @@ def _spread(offers: Sequence[Offer], elected: Offer) -> dict[int, dict[int, tupl
         return stop - start
 
     for offer in offers:
-        parts: dict[int, list[BlockId]] = {}
+        by_donor: dict[int, list[BlockId]] = {}
         for block in sorted(lacking(offer.content, elected.content), key=size, reverse=True):
-            if block not in known:
+            if block not in holders:
                 digest = elected.content[block[0]].digests[block[1]]
-                known[block] = _holders(offers, block, digest)
-            donor = min(known[block], key=lambda member: (loads[member], member))
+                holders[block] = _holders(offers, block, digest)
+            donor = min(holders[block], key=lambda member: (loads[member], member))
             loads[donor] += size(block)
-            parts.setdefault(donor, []).append(block)
-        if parts:
-            fetches[offer.member] = {donor: tuple(parts[donor]) for donor in sorted(parts)}
+            by_donor.setdefault(donor, []).append(block)
+        if by_donor:
+            fetches[offer.member] = {donor: tuple(by_donor[donor]) for donor in sorted(by_donor)}
     return fetches
 
 
 def _holders(offers: Sequence[Offer], block: BlockId, digest: bytes) -> tuple[int, ...]:
+    """Return the members that have ``block`` with this digest, and may send it."""
     return tuple(offer.member for offer in offers if offer.sends and offer.has(block, digest))
 
 
@@ -229,7 +243,10 @@ def _holders(offers: Sequence[Offer], block: BlockId, digest: bytes) -> tuple[in
 
 
 def _check_forms(offers: Sequence[Offer]) -> None:
-    """Compare keys, dtypes and shapes with the most common ones, so that the outlier is blamed."""
+    """Raise StateError unless all offers have the same keys, dtypes and shapes.
+
+    Each is compared with the most common form, so that the message blames the outlier.
+    """
     forms = [tuple((entry.key, entry.form) for entry in offer.content) for offer in offers]
     votes = Counter(forms)
     usual = max(votes, key=lambda form: (votes[form], -forms.index(form)))
@@ -244,16 +261,17 @@ def _check_forms(offers: Sequence[Offer]) -> None:
 
 
 def _difference(odd: Offer, usual: Offer) -> str:
-    mine = {entry.key: entry for entry in odd.content}
-    theirs = {entry.key: entry for entry in usual.content}
+    """Describe how the tensors of the outlier ``odd`` differ from the ``usual`` ones."""
+    odd_entries = {entry.key: entry for entry in odd.content}
+    usual_entries = {entry.key: entry for entry in usual.content}
     items = []
-    if missing := [key for key in theirs if key not in mine]:
+    if missing := [key for key in usual_entries if key not in odd_entries]:
         items.append(f"it lacks {_named(missing)}")
-    if besides := [key for key in mine if key not in theirs]:
-        items.append(f"only it has {_named(besides)}")
-    for key, entry in mine.items():
-        if key in theirs and entry.form != theirs[key].form:
-            items.append(f"{key!r} is {entry} there, not {theirs[key]}")
+    if extra := [key for key in odd_entries if key not in usual_entries]:
+        items.append(f"only it has {_named(extra)}")
+    for key, entry in odd_entries.items():
+        if key in usual_entries and entry.form != usual_entries[key].form:
+            items.append(f"{key!r} is {entry} there, not {usual_entries[key]}")
     return _listed(items)
 
 
@@ -267,6 +285,7 @@ def _members(numbers: Iterable[int]) -> str:
 
 
 def _listed(items: Sequence[str]) -> str:
+    """Join the first ``_NAMED_MAX`` items, and count the rest."""
     more = len(items) - _NAMED_MAX
     listed = ", ".join(items[:_NAMED_MAX])
     return f"{listed} and {more} more" if more > 0 else listed

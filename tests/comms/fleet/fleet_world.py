@@ -143,7 +143,7 @@ class World:
             ring = peer.ring.view if peer.ring else None
             lines.append(
                 f"{peer.peer}: {peer.machine.status.view}/{peer.machine.status.number} "
-                f"{peer.machine.status.stage} {peer.machine._busy} ring {ring} "
+                f"{peer.machine.status.stage} {peer.machine._pending} ring {ring} "
                 f"holding {peer.holding} waiting {peer.waiting} lost {peer.machine.status.lost} "
                 f"counts {peer.counts} ops {[(o.op, o.attempt) for o in peer.ops.values()]}"
             )

@@ -92,6 +92,6 @@ def test_a_joiner_that_never_connects_is_told_why_and_not_to_come_again():
         world._tick()
         assert world.now < 2000
     assert world.now > 600  # the coordinator has every second tick
-    assert joiner._wanted.farewell is Farewell.UNFIT
-    assert "can't connect with replica group 0" in joiner._wanted.reason
+    assert joiner._directive.farewell is Farewell.UNFIT
+    assert "can't connect with replica group 0" in joiner._directive.reason
     assert world.peers[0].alive

@@ -244,7 +244,7 @@ def test_a_new_coordinator_blames_nobody_for_what_the_old_one_asked() -> None:
     for _ in range(100):
         world._tick()
     for peer, answered in enumerate((57, 56, 57)):  # it died with a question under way
-        world.peers[peer].machine._change(pong=answered)
+        world.peers[peer].machine._update_status(pong=answered)
     world._coordinator_dies()
     for _ in range(80):
         world._tick()
@@ -292,7 +292,7 @@ class LetsTheOldBackIn(FleetCoordinator):
 class ForgetsTheOldView(FleetCoordinator):
     """Goes on from a view that not all use yet."""
 
-    def _base(self) -> View:
+    def _base_view(self) -> View:
         return self._hard.view
 
 
@@ -300,7 +300,7 @@ class HoldsNobody(FleetCoordinator):
     """Switches without knowing what was begun."""
 
     def _holding(self) -> None:
-        if not self._put_off():
+        if not self._abandon_if_failed():
             first = verdicts.first_of(self._peers.of(self._hard.view.members))
             self._grant(replace(self._next, first=first), before=self._hard.view)
 

@@ -16,7 +16,7 @@ from ftrain.comms.fleet.protocol.traffic.probing import (
     Probe,
     Probing,
     ProbingConfig,
-    _Known,
+    _LinkRecord,
 )
 
 SMALL = ProbingConfig(
@@ -307,12 +307,12 @@ def test_a_small_budget_takes_longer_and_ends() -> None:
 
 
 class WithoutBudget(Probing):
-    def _affords(self) -> bool:
+    def _has_budget(self) -> bool:
         return True
 
 
 class BudgetOfWhatRuns(Probing):
-    def _affords(self) -> bool:
+    def _has_budget(self) -> bool:
         running = sum(spent.bytes_max for _, _, spent in self._running.values())
         return running + self.config.bytes_max <= self.config.window_bytes
 
@@ -320,7 +320,7 @@ class BudgetOfWhatRuns(Probing):
 class WindowFromTheBeginning(Probing):
     def _start(self, link: Link) -> Probe:
         probe = super()._start(link)
-        self._spent[-1].until_tick = self.now + self.config.window_ticks
+        self._charges[-1].until_tick = self.now + self.config.window_ticks
         return probe
 
 
@@ -339,7 +339,7 @@ class FreeWhenTheOtherLeft(Probing):
         super().left(member)
         for number, (probe, _, _) in list(self._running.items()):
             if member in (probe.source, probe.target):
-                self._over(number)
+                self._end_probe(number)
 
 
 class ForgetsOneDirection(Probing):
@@ -364,46 +364,46 @@ class WaitsForEver(Probing):
 
 
 class NewestOnly(Probing):
-    def _estimate(self, known: _Known) -> float | None:
+    def _estimate(self, known: _LinkRecord) -> float | None:
         found = super()._estimate(known)
         return known.results[-1] if found else found
 
 
 class Mean(Probing):
-    def _estimate(self, known: _Known) -> float | None:
+    def _estimate(self, known: _LinkRecord) -> float | None:
         found = super()._estimate(known)
         return sum(known.results) / len(known.results) if found else found
 
 
 class BrokenAtOnce(Probing):
-    def _estimate(self, known: _Known) -> float | None:
+    def _estimate(self, known: _LinkRecord) -> float | None:
         return 0.0 if known.failures else super()._estimate(known)
 
 
 class RingLikeOthers(Probing):
-    def _interval_ticks(self, link: Link, known: _Known) -> int:
+    def _interval_ticks(self, link: Link, known: _LinkRecord) -> int:
         return self.config.other_ticks
 
 
 class RetriesAtOnce(Probing):
-    def _interval_ticks(self, link: Link, known: _Known) -> int:
+    def _interval_ticks(self, link: Link, known: _LinkRecord) -> int:
         return 1 if known.failures else super()._interval_ticks(link, known)
 
 
 class StaleFirst(Probing):
-    def _turn(self, link: Link, known: _Known) -> tuple[int, int, int]:
-        unknown, first, second = super()._turn(link, known)
+    def _priority(self, link: Link, known: _LinkRecord) -> tuple[int, int, int]:
+        unknown, first, second = super()._priority(link, known)
         return 1 - unknown, first, second
 
 
 class RingNotFirst(Probing):
-    def _turn(self, link: Link, known: _Known) -> tuple[int, int, int]:
-        unknown, first, second = super()._turn(link, known)
+    def _priority(self, link: Link, known: _LinkRecord) -> tuple[int, int, int]:
+        unknown, first, second = super()._priority(link, known)
         return unknown, first if unknown else 0, second
 
 
 class OneAtATime(Probing):
-    def _affords(self) -> bool:
+    def _has_budget(self) -> bool:
         return not self._running
 
 

@@ -1,9 +1,15 @@
-"""How fast the slowest link of a ring can be at most.
+"""Upper bounds on the rate of a ring's slowest link, for fleets too large for the exact search.
 
-A ring leaves and enters every member, reaches each from each, and is a permutation.  So three
-things bound it: each member's fastest link out and in; the widest paths from and to one member; and
-the fastest slowest link of any set of rings that covers all members (bottleneck assignment: Gross,
-"The bottleneck assignment problem", 1959).
+``ring_order.py`` uses them to limit the heuristic search, and to say how far its result can be from
+the optimum.  Each of three properties of a ring gives a bound:
+
+1. A ring enters and leaves every member.  So it is no faster than any member's fastest link in, or
+   its fastest link out.
+2. A ring connects member 0 with every other, in both directions.  So it is no faster than the
+   *widest path* between them, which is the path whose slowest link is fastest.
+3. A ring gives each member a different successor.  So it is no faster than the best *cover*, which
+   is any such assignment, even one that forms several rings (Gross, "The bottleneck assignment
+   problem", 1959).
 """
 
 from __future__ import annotations
@@ -11,81 +17,89 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-Rates = Sequence[Sequence[float]]
-Nearest = Sequence[Sequence[int]]  # of each member the others, the fastest link first
+Rates = Sequence[Sequence[float]]  # bytes/s from row to column
+Nearest = Sequence[Sequence[int]]  # for each member the others, by falling rate of the link to them
 
 
 def quick_bound(rates: Rates) -> float:
-    """The first two bounds, in bytes/s; time grows with the square of the members."""
-    back: list[tuple[float, ...]] = list(zip(*rates, strict=True))
-    links = min(min(map(max, rates)), min(map(max, back)))
-    return min(links, _widest(rates), _widest(back))
+    """Return the lower of bounds 1 and 2 in bytes/s, in time quadratic in the members."""
+    inbound: list[tuple[float, ...]] = list(zip(*rates, strict=True))
+    link_bound = min(min(map(max, rates)), min(map(max, inbound)))
+    return min(link_bound, _widest(rates), _widest(inbound))
 
 
 def _widest(rates: Rates) -> float:
-    """The narrowest of the widest paths from member 0 to each other one (Dijkstra)."""
-    reach = dict(enumerate(rates[0]))
-    del reach[0]
+    """Return the rate of the narrowest of the widest paths from member 0 (Dijkstra's algorithm)."""
+    # For each member that has not been visited, the rate of the widest path found to it so far.
+    widths = dict(enumerate(rates[0]))
+    del widths[0]
     narrowest = math.inf
-    while reach:
-        member = max(reach, key=reach.__getitem__)
-        narrowest = min(narrowest, reach.pop(member))
+    while widths:
+        member = max(widths, key=widths.__getitem__)
+        narrowest = min(narrowest, widths.pop(member))
         row = rates[member]
-        for other, rate in reach.items():
+        for other, rate in widths.items():
             if row[other] > rate:
-                reach[other] = min(row[other], narrowest)
+                widths[other] = min(row[other], narrowest)
     return narrowest
 
 
 def cover_bound(rates: Rates, nearest: Nearest, low: float, high: float) -> float:
-    """The third bound, if it is below ``high`` bytes/s; a ring of ``low`` bytes/s is known."""
-    between = sorted({rate for row in rates for rate in row if low < rate <= high})
-    first, last = -1, len(between)  # between[first] has a cover, between[last] has none
-    while last - first > 1:
-        middle = (first + last) // 2
-        if has_cover(rates, nearest, between[middle]):
-            first = middle
+    """Return bound 3 in bytes/s, or ``high`` if that is lower, by a binary search over the rates.
+
+    ``low`` is the rate of a known ring, which is a cover too.  ``high`` is a known bound, and is
+    the rate of some link.
+    """
+    candidates = sorted({rate for row in rates for rate in row if low < rate <= high})
+    possible = -1  # the highest index known to have a cover; -1 stands for `low`
+    impossible = len(candidates)  # the lowest index known to have none
+    while impossible - possible > 1:
+        middle = (possible + impossible) // 2
+        if has_cover(rates, nearest, candidates[middle]):
+            possible = middle
         else:
-            last = middle
-    return between[first] if first >= 0 else low
+            impossible = middle
+    return candidates[possible] if possible >= 0 else low
 
 
 def has_cover(rates: Rates, nearest: Nearest, floor: float) -> bool:
-    """Whether rings of links of at least ``floor`` bytes/s can cover all members.
+    """Return whether there is a cover whose links all have at least ``floor`` bytes/s.
 
-    A perfect matching of members with those they send to, by augmenting paths, breadth first.
+    A cover is a perfect matching of senders with targets.  This matches one sender after the other,
+    each by a breadth-first search for an augmenting path.
     """
     count = len(rates)
-    comes_from = [-1] * count
+    sender_of = [-1] * count  # for each target, its matched sender; -1 if it has none
     for root in range(count):
-        tried_from = [-1] * count  # of each target: the member from which the search came to it
-        queue, free = [root], -1
+        reached_from = [-1] * count  # for each target, the sender from which the search reached it
+        queue = [root]
+        free_target = -1
         for member in queue:
             row = rates[member]
             for target in nearest[member]:
                 if row[target] < floor:
                     break
-                if tried_from[target] < 0:
-                    tried_from[target] = member
-                    if comes_from[target] < 0:
-                        free = target
+                if reached_from[target] < 0:
+                    reached_from[target] = member
+                    if sender_of[target] < 0:
+                        free_target = target
                         break
-                    queue.append(comes_from[target])
-            if free >= 0:
+                    queue.append(sender_of[target])  # that sender would need another target
+            if free_target >= 0:
                 break
-        if free < 0:
+        if free_target < 0:
             return False
-        _augment(root, free, tried_from, comes_from)
+        _augment(root, free_target, reached_from, sender_of)
     return True
 
 
-def _augment(root: int, free: int, tried_from: list[int], comes_from: list[int]) -> None:
-    """Match ``root``, and move everybody on the path to ``free`` one further."""
-    goes_to = {member: target for target, member in enumerate(comes_from) if member >= 0}
-    target = free
+def _augment(root: int, free_target: int, reached_from: list[int], sender_of: list[int]) -> None:
+    """Match ``root``, by moving each sender on the path to ``free_target`` to its next target."""
+    target_of = {member: target for target, member in enumerate(sender_of) if member >= 0}
+    target = free_target
     while True:
-        member = tried_from[target]
-        comes_from[target] = member
+        member = reached_from[target]
+        sender_of[target] = member
         if member == root:
             return
-        target = goes_to[member]
+        target = target_of[member]

@@ -1,11 +1,18 @@
-"""A good ring of many members, by a deterministic search.
+"""Finds a good ring of many members, by a deterministic local search.
 
-Chains are joined by the fastest links first.  Then the slowest link is raised: for a floor, each
-link below it is removed by exchanging two neighbouring stretches of the ring (the one 3-opt move
-that turns no stretch round, which matters as links have directions).  Where each exchange needs
-another slow link, one is made and the search goes on from there, as in Posa's rotations.  A
-binary search finds the highest floor that can be reached.  Last, exchanges better the sum of scores
-without going below the floor.
+The search has one move, the *exchange*, which swaps two adjacent sections of the ring::
+
+    a [b .. p] [first .. last] q    becomes    a [first .. last] [b .. p] q
+
+It replaces the links a-b, p-first and last-q with a-first, last-b and p-q, and the code uses these
+names throughout.  It is the only 3-opt move that reverses no section, which matters because links
+have directions.  A *floor* is a rate below which a link counts as slow.  The steps are:
+
+1. Build a ring greedily, by joining chains of members over the fastest links first.
+2. Find the highest floor that can be reached, by a binary search.  For each floor, remove the slow
+   links one by one with exchanges.  If every exchange would bring in another slow link, make one of
+   them and go on with that link, as in Posa's rotations.
+3. Improve the sum of the scores (``ring_links.py``) with exchanges that stay above the floor.
 """
 
 from __future__ import annotations
@@ -15,17 +22,18 @@ from collections.abc import Iterator, Sequence
 
 from ftrain.comms.fleet.protocol.traffic.ring_links import RingLinks, ring_pairs, score
 
-_JOIN_CHOICES = 16  # links of a member that are looked at first when chains are joined
-_CHOICES = 16  # links of a member that are looked at to remove a slow one
+# How many of a member's fastest links are considered in steps 1, 2 and 3.
+_JOIN_CHOICES = 16
+_REMOVE_CHOICES = 16
 _POLISH_CHOICES = 8
-_LOOKS_MAX = 60_000  # exchanges that are looked at to remove one slow link
+_EXCHANGES_MAX = 60_000  # exchanges to consider for the removal of one slow link
 _WALK_STEPS_MAX = 200  # exchanges in a row that only move a slow link elsewhere
-_SLOW_LINKS = 32
-_SWEEPS_MAX = 20
+_SLOW_LINKS = 32  # how many of the ring's slowest links step 3 tries to recombine
+_SWEEPS_MAX = 20  # passes over the ring in step 3
 
 
 class Nearest:
-    """Each member's peers, fastest link first: ``out`` for sending, ``back`` for receiving."""
+    """For each member the others, fastest link first: ``out`` to send, ``back`` to receive."""
 
     __slots__ = ("back", "out")
 
@@ -35,27 +43,33 @@ class Nearest:
 
 
 def _by_rate(rates: Sequence[Sequence[float]]) -> list[list[int]]:
+    """Return, for each row, the other members by falling rate."""
     members = range(len(rates))
-    found = [sorted(members, key=row.__getitem__, reverse=True) for row in rates]
-    for member, others in enumerate(found):
+    ranked = [sorted(members, key=row.__getitem__, reverse=True) for row in rates]
+    for member, others in enumerate(ranked):
         others.remove(member)
-    return found
+    return ranked
 
 
 def good_ring(links: RingLinks, nearest: Nearest, bound: float, slack: float) -> tuple[int, ...]:
-    """A ring of three members or more, from 0; ``bound``: bytes/s that no slowest link exceeds."""
-    ring = _Ring(_joined(links.rates, nearest))
-    slowest = _raise(ring, links, nearest, bound)
+    """Return a good order of three or more members, starting with member 0.
+
+    ``bound`` is an upper bound on the slowest link's rate, in bytes/s.  Step 3 may make the slowest
+    link slower by the fraction ``slack``.
+    """
+    ring = _Ring(_greedy_order(links.rates, nearest))
+    slowest = _raise_slowest(ring, links, nearest, bound)
     _polish(ring, links, nearest, slowest * (1 - slack))
-    start = ring.place[0]
+    start = ring.position[0]
     return (*ring.order[start:], *ring.order[:start])
 
 
-def _joined(rates: Sequence[Sequence[float]], nearest: Nearest) -> list[int]:
-    """All members in a row: the fastest link that still joins two chains, again and again."""
+def _greedy_order(rates: Sequence[Sequence[float]], nearest: Nearest) -> list[int]:
+    """Return all members in one chain, made by always adding the fastest link that joins two."""
     count = len(rates)
-    after, before = [-1] * count, [-1] * count
-    chain_of = list(range(count))
+    after = [-1] * count  # each member's successor in its chain; -1 at the end
+    before = [-1] * count  # and its predecessor; -1 at the start
+    chain_of = list(range(count))  # a union-find forest, so that no chain is closed into a cycle
 
     def root(member: int) -> int:
         while chain_of[member] != member:
@@ -66,13 +80,17 @@ def _joined(rates: Sequence[Sequence[float]], nearest: Nearest) -> list[int]:
     def join(pairs: Iterator[tuple[int, int]]) -> None:
         for a, b in sorted(pairs, key=lambda pair: -rates[pair[0]][pair[1]]):
             if after[a] < 0 and before[b] < 0 and root(a) != root(b):
-                after[a], before[b] = b, a
+                after[a] = b
+                before[b] = a
                 chain_of[root(b)] = root(a)
 
+    # Try each member's fastest links first, then all links between the chains that remain.
     join((a, b) for a in range(count) for b in nearest.out[a][:_JOIN_CHOICES])
     heads = [member for member in range(count) if before[member] < 0]
     join((a, b) for a in range(count) if after[a] < 0 for b in heads if a != b)
-    member, order = before.index(-1), []
+
+    member = before.index(-1)
+    order = []
     while member >= 0:
         order.append(member)
         member = after[member]
@@ -80,38 +98,39 @@ def _joined(rates: Sequence[Sequence[float]], nearest: Nearest) -> list[int]:
 
 
 class _Ring:
-    """An order that can be changed, and everybody's place in it."""
+    """A ring order that can be changed, with each member's position in it."""
 
     def __init__(self, order: list[int]) -> None:
         self.order = order
-        self.place = [0] * len(order)
+        self.position = [0] * len(order)
         self.set(order)
 
     def set(self, order: list[int]) -> None:
         self.order = order
-        for place, member in enumerate(order):
-            self.place[member] = place
+        for position, member in enumerate(order):
+            self.position[member] = position
 
     def after(self, member: int) -> int:
-        place = self.place[member] + 1
-        return self.order[place if place < len(self.order) else 0]
+        position = self.position[member] + 1
+        return self.order[position if position < len(self.order) else 0]
 
     def before(self, member: int) -> int:
-        return self.order[self.place[member] - 1]
+        return self.order[self.position[member] - 1]
 
     def exchanges(
         self, a: int, firsts: Sequence[int], lasts: Sequence[int]
     ) -> Iterator[tuple[int, int, int, int]]:
-        """Ways to put a stretch ``first .. last`` behind ``a``: these, and the members around it.
+        """Yield (first, last, p, q) for each exchange that puts a section right after ``a``.
 
-        a b .. p [first .. last] q becomes a [first .. last] b .. p q: the links a-b, p-first and
-        last-q go, a-first, last-b and p-q come.  Neither stretch is turned round.
+        The section starts with one of ``firsts``, and ends with one of ``lasts``.
         """
-        count, place = len(self.order), self.place
-        start = place[self.after(a)]
-        ends = [((place[last] - start) % count, last) for last in lasts if last != a]
+        count = len(self.order)
+        position = self.position
+        # Offsets are counted along the ring from b, the successor of a.
+        start = position[self.after(a)]
+        ends = [((position[last] - start) % count, last) for last in lasts if last != a]
         for first in firsts:
-            begin = (place[first] - start) % count
+            begin = (position[first] - start) % count
             if not begin or first == a:
                 continue
             p = self.before(first)
@@ -120,114 +139,131 @@ class _Ring:
                     yield first, last, p, self.after(last)
 
     def exchange(self, a: int, first: int, last: int) -> None:
-        """Put the stretch ``first .. last`` behind ``a``."""
-        start = self.place[a] + 1
+        """Move the section ``first .. last`` to right after ``a``."""
+        start = self.position[a] + 1
         order = self.order[start:] + self.order[:start]
         begin = order.index(first)
         end = order.index(last) + 1
         self.set(order[begin:end] + order[:begin] + order[end:])
 
 
-def _raise(ring: _Ring, links: RingLinks, nearest: Nearest, bound: float) -> float:
-    """Make the ring's slowest link as fast as can be found; its rate in bytes/s."""
+def _raise_slowest(ring: _Ring, links: RingLinks, nearest: Nearest, bound: float) -> float:
+    """Make the ring's slowest link as fast as the search can, and return its bytes/s."""
     slowest = links.slowest(ring.order)
-    higher = sorted({rate for row in links.rates for rate in row if slowest < rate <= bound})
-    low, high = 0, len(higher)  # all below `low` are reached; `high` is not
-    step = high - 1  # the bound itself first: often it can be reached
+    floors = sorted({rate for row in links.rates for rate in row if slowest < rate <= bound})
+    low = 0  # all floors below this index have been reached
+    high = len(floors)  # the floor at this index could not be reached
+    index = high - 1  # try the bound itself first, because it can often be reached
     while low < high:
         order = ring.order
-        if _reach(ring, links, nearest, higher[step]):
+        if _reach(ring, links, nearest, floors[index]):
             slowest = links.slowest(ring.order)
-            low = step + 1
+            low = index + 1
         else:
             ring.set(order)
-            high = step
-        step = (low + high) // 2
+            high = index
+        index = (low + high) // 2
     return slowest
 
 
 def _reach(ring: _Ring, links: RingLinks, nearest: Nearest, floor: float) -> bool:
-    """Change the ring until no link is slower than ``floor``; False if no way is found."""
+    """Change the ring until no link is slower than ``floor``, and return whether that worked."""
     rates = links.rates
     slow = [pair for pair in ring_pairs(ring.order) if rates[pair[0]][pair[1]] < floor]
     for a, b in slow:
-        if ring.after(a) == b and not _remove(ring, links, nearest, floor, a):
+        # An earlier exchange may have removed this link already.
+        if ring.after(a) == b and not _remove_slow_link(ring, links, nearest, floor, a):
             return False
     return True
 
 
-def _remove(ring: _Ring, links: RingLinks, nearest: Nearest, floor: float, a: int) -> bool:
-    """Remove the slow link behind ``a`` without making another one, or by way of others.
+def _remove_slow_link(
+    ring: _Ring, links: RingLinks, nearest: Nearest, floor: float, a: int
+) -> bool:
+    """Remove the slow link out of ``a`` without adding another, and return whether that worked.
 
-    Which way round is taken looks random, so that the walk doesn't go in circles, but is the same
-    each time: numbers of a linear congruential generator (Numerical Recipes).
+    If no exchange does so, take a *detour*: an exchange that adds exactly one slow link, which is
+    then removed in turn.  The detour is chosen pseudo-randomly, so that the walk doesn't go in
+    circles but is the same in every run.
     """
-    rates, dice, looks = links.rates, a, 0
+    rates = links.rates
+    random_state = a
+    considered = 0
     for _ in range(_WALK_STEPS_MAX):
         b = ring.after(a)
-        row, detours = rates[a], []
-        for way in _ways(ring, rates, nearest, floor, a):
-            first, last, p, q = way
-            looks += 1
-            good = row[first] >= floor, rates[last][b] >= floor, rates[p][q] >= floor
-            if all(good):
+        row = rates[a]
+        detours = []  # (first, last, the sender of the new slow link)
+        for first, last, p, q in _candidates(ring, rates, nearest, floor, a):
+            considered += 1
+            is_fast = row[first] >= floor, rates[last][b] >= floor, rates[p][q] >= floor
+            if all(is_fast):
                 ring.exchange(a, first, last)
                 return True
-            if sum(good) == 2:
-                detours.append((first, last, (a, last, p)[good.index(False)]))
-        if not detours or looks > _LOOKS_MAX:
+            if sum(is_fast) == 2:
+                detours.append((first, last, (a, last, p)[is_fast.index(False)]))
+        if not detours or considered > _EXCHANGES_MAX:
             return False
-        dice = (dice * 1664525 + 1013904223) % (1 << 32)
-        first, last, slow = detours[(dice >> 8) % len(detours)]
+
+        # A linear congruential generator, with the constants of Numerical Recipes.
+        random_state = (random_state * 1664525 + 1013904223) % (1 << 32)
+        first, last, slow_sender = detours[(random_state >> 8) % len(detours)]
         ring.exchange(a, first, last)
-        a = slow  # behind whom there is a slow link now
+        a = slow_sender
     return False
 
 
-def _ways(
+def _candidates(
     ring: _Ring, rates: Sequence[Sequence[float]], nearest: Nearest, floor: float, a: int
 ) -> Iterator[tuple[int, int, int, int]]:
-    """Exchanges that may remove the link from a to b: with what is near, and of single members."""
+    """Yield (first, last, p, q) for the exchanges that may remove the link from ``a`` to b.
+
+    First come those that use the fastest links out of a and into b, then moves of single members.
+    """
     b = ring.after(a)
-    yield from ring.exchanges(a, nearest.out[a][:_CHOICES], nearest.back[b][:_CHOICES])
+    yield from ring.exchanges(
+        a, nearest.out[a][:_REMOVE_CHOICES], nearest.back[b][:_REMOVE_CHOICES]
+    )
+
     order = ring.order
     pairs = ring_pairs(order)
-    a_leaves = rates[ring.before(a)][b] >= floor
-    b_leaves = rates[a][ring.after(b)] >= floor
+    # A member can move away if the link that closes its gap is fast enough.
+    a_can_move = rates[ring.before(a)][b] >= floor
+    b_can_move = rates[a][ring.after(b)] >= floor
     for x, y in pairs:
         if x in (a, b):
             continue
         yield x, x, ring.before(x), y  # x between a and b
-        if b_leaves:
+        if b_can_move:
             yield ring.after(b), x, b, y  # b between x and y
-        if a_leaves and y != a:
+        if a_can_move and y != a:
             yield y, ring.before(a), x, a  # a between x and y
 
 
 def _polish(ring: _Ring, links: RingLinks, nearest: Nearest, floor: float) -> None:
-    """Better the sum of scores by exchanges, with no link slower than ``floor``.
+    """Improve the sum of the scores by exchanges, without adding a link slower than ``floor``.
 
-    The ring is cut where a faster link can begin or end, and its slowest links also at each other:
-    ways to other hosts become fewer that way.
+    Each sweep tries to give every member one of its fastest links.  It then recombines the ends of
+    the ring's slowest links with each other, which reduces the number of links between hosts.
     """
     rates = links.rates
     for _ in range(_SWEEPS_MAX):
         slow = heapq.nsmallest(
             _SLOW_LINKS, ring_pairs(ring.order), key=lambda pair: rates[pair[0]][pair[1]]
         )
-        tails, heads = [a for a, _ in slow], [b for _, b in slow]
+        slow_senders = [a for a, _ in slow]
+        slow_receivers = [b for _, b in slow]
         changed = False
         for a in range(links.count):
             firsts = nearest.out[a][:_POLISH_CHOICES]
             lasts = nearest.back[ring.after(a)][:_POLISH_CHOICES]
-            changed |= _better(ring, rates, floor, a, firsts, lasts)
-        for a in tails:
-            changed |= _better(ring, rates, floor, a, heads, tails)
+            changed |= _improve_after(ring, rates, floor, a, firsts, lasts)
+        for a in slow_senders:
+            changed |= _improve_after(ring, rates, floor, a, slow_receivers, slow_senders)
         if not changed:
             return
 
 
-def _better(
+def _improve_after(
     ring: _Ring,
     rates: Sequence[Sequence[float]],
     floor: float,
@@ -235,13 +271,15 @@ def _better(
     firsts: Sequence[int],
     lasts: Sequence[int],
 ) -> bool:
+    """Make the first exchange after ``a`` that raises the score, and return whether any did."""
     b = ring.after(a)
-    now = score(rates[a][b])
+    old_score = score(rates[a][b])
     for first, last, p, q in ring.exchanges(a, firsts, lasts):
         if min(rates[a][first], rates[last][b], rates[p][q]) < floor:
             continue
-        gain = score(rates[a][first]) + score(rates[last][b]) + score(rates[p][q])
-        if gain > now + score(rates[p][first]) + score(rates[last][q]):
+        added = score(rates[a][first]) + score(rates[last][b]) + score(rates[p][q])
+        removed = old_score + score(rates[p][first]) + score(rates[last][q])
+        if added > removed:
             ring.exchange(a, first, last)
             return True
     return False
