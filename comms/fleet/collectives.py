@@ -1,4 +1,12 @@
-"""Collectives of tensors among the members of a fleet."""
+"""All-reduce, reduce-scatter, all-gather and broadcast of tensors among the members of a fleet.
+
+Each function describes its tensors as a :class:`Work`, begins an operation on the :class:`Fleet`,
+and returns a handle without waiting for the result.  The tensors belong to the fleet until the
+handle has ended.
+
+The fleet is given a function that makes the ``Work``, and calls it once for each attempt.  An
+attempt needs its own backup buffer, and runs in a ring whose size and order may have changed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +22,7 @@ from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
 from ftrain.comms.fleet.ring.quantise import Quantisation
 from ftrain.comms.fleet.ring.work import Work
 
-_NOTHING = memoryview(b"")
+_NO_BYTES = memoryview(b"")
 
 
 def all_reduce(
@@ -29,16 +37,20 @@ def all_reduce(
     priority: int = 0,
     quantise: Quantisation | None = None,
 ) -> FleetHandle:
-    """Reduce ``tensor`` over all members, into ``out`` or in place.
+    """Begin to reduce ``tensor`` over all members, into ``out`` or in place.
+
+    Do not use the tensors until the returned handle's ``wait`` has ended.
 
     Args:
         tensor: contiguous, on the CPU, of any shape; the same size and dtype on all members.
+        how: the reduction, such as a sum or an average.
         out: receives the result. ``tensor`` is then unchanged, unless the two are the same memory.
         tag: all members begin the operations of one tag in the same order.
         priority: among open operations, the one with the highest priority sends first.
         retry: if a failure aborts the operation, repeat it among the survivors.
         restore: in place, keep a copy of the input in a pooled buffer. With False, an aborted
             operation leaves ``tensor`` undefined and is not retried.
+        quantise: send a sum or an average in 8 or 4 bits.
 
     Raises:
         UsageError: the tensors can't be reduced.
@@ -56,15 +68,19 @@ def all_reduce(
         quantise=quantise,
         priority=priority,
     )
+
     in_place = target.data_ptr() == tensor.data_ptr()
     if not in_place:
         _require_apart(tensor, target)
-    saves = in_place and restore
+    needs_backup = in_place and restore
+    input_survives_abort = restore or not in_place
 
     def make(rank: int, ranks: int) -> Work:
-        return replace(work, backup=fleet.backups.take(work.target.nbytes)) if saves else work
+        if needs_backup:
+            return replace(work, backup=fleet.backups.take(work.target.nbytes))
+        return work
 
-    return fleet.begin(make, tag=tag, retry=retry and (restore or not in_place))
+    return fleet.begin(make, tag=tag, retry=retry and input_survives_abort)
 
 
 def reduce_scatter(
@@ -121,17 +137,21 @@ def broadcast(
         members = fleet.members
         if root not in members:
             raise UsageError(f"member {root}, which broadcasts, is not in the fleet: {members}")
-        place = members.index(root)
-        source, target = (data, _NOTHING) if rank == place else (_NOTHING, data)
-        count, size = tensor.numel(), tensor.element_size()
+
+        # `root` is a member's number, and the ring needs that member's rank in this view.
+        root_rank = members.index(root)
+        source = data if rank == root_rank else _NO_BYTES
+        target = _NO_BYTES if rank == root_rank else data
+        count = tensor.numel()
+        itemsize = tensor.element_size()
         backup = fleet.backups.take(target.nbytes) if restore and target.nbytes else None
-        return Work(Kind.BROADCAST, count, size, source, target, root=place, backup=backup)
+        return Work(Kind.BROADCAST, count, itemsize, source, target, root=root_rank, backup=backup)
 
     return fleet.begin(make, tag=tag, retry=False)
 
 
 def memory(tensor: torch.Tensor) -> memoryview:
-    """The tensor's bytes; UsageError unless it is contiguous and on the CPU."""
+    """Return a view of the tensor's bytes; UsageError unless it is contiguous and on the CPU."""
     if tensor.device.type != "cpu" or not tensor.is_contiguous():
         raise UsageError("a collective among replica groups takes contiguous tensors on the CPU")
     if not tensor.numel():
@@ -140,13 +160,18 @@ def memory(tensor: torch.Tensor) -> memoryview:
 
 
 def _require_apart(tensor: torch.Tensor, out: torch.Tensor) -> None:
-    """Refuse another dtype, or an overlap: overwritten input would be sent or summed again."""
+    """Raise UsageError unless ``out`` has the dtype of ``tensor`` and separate memory.
+
+    With an overlap, the ring would send or sum input that it has already overwritten.
+    """
     if out.dtype != tensor.dtype:
         raise UsageError(f"out has to be {tensor.dtype}, not {out.dtype}")
-    last_start = max(one.data_ptr() for one in (tensor, out))
-    if last_start < min(one.data_ptr() + one.nbytes for one in (tensor, out)):
+    later_start = max(tensor.data_ptr(), out.data_ptr())
+    earlier_end = min(tensor.data_ptr() + tensor.nbytes, out.data_ptr() + out.nbytes)
+    if later_start < earlier_end:
         raise UsageError("out overlaps the input: give it memory of its own")
 
 
 def _always(work: Work) -> Make:
+    """Return a :data:`Make` that gives ``work`` in any ring."""
     return lambda rank, ranks: work

@@ -1,8 +1,15 @@
-"""The ranks of one replica group, for each other: an operation ends for all of them or for none.
+"""A barrier among the ranks of one replica group, so that an operation ends on all or on none.
 
-Each lane of a fleet has a ring of its own, and one may break when another is through.  So a rank
-says in its ring that it has the whole of an operation only once all ranks of its group do, each of
-its own part.  A rank that hears in one ring that everybody has everything knows it of all rings.
+Each rank of a group is in a different ring, that of its lane, and one ring may break after another
+has finished.  Without this barrier, rank 0 could apply an averaged gradient that rank 1 never gets.
+
+1. A rank receives the whole result of its own ring, and enters the barrier (``GroupPeers.reach``).
+2. The barrier is passed when all ranks of the group have the results of their rings.
+3. Only then does the rank tell its ring that it has the result.
+
+An operation returns once all peers of a ring have said so.  A return in any ring therefore proves
+that every ring has its result.  :mod:`.protocol.group_barrier` has the barrier's algorithm, in
+which a rank sends one message in each of ``log2(ranks)`` *barrier rounds*.
 """
 
 from __future__ import annotations
@@ -19,17 +26,17 @@ from ftrain.comms.fleet.protocol.group_barrier import GroupBarrier, told_by
 from ftrain.comms.fleet.protocol.ring.ring import OpId
 from ftrain.comms.transport.channel_blocking import BlockingChannel
 
-_FOR_EVER_S = 1e8  # nothing is said while nothing is under way
+_NO_TIMEOUT_S = 1e8  # the connections are silent between operations, however long that is
 _CONNECT_S = 30.0
-_POINTS_MAX = 65536
+_OPEN_BARRIERS_MAX = 65536  # bounds the memory that a broken rank's messages can take
 
 Point = tuple[int, int, int]
-"""View, tag and number of an operation; in this order, because views only rise."""
+"""Identifies a barrier: the view, and the operation's tag and number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """The message of one round of a barrier."""
+    """A rank's message in barrier round ``number`` of the barrier ``point``."""
 
     point: Point
     number: int
@@ -39,97 +46,125 @@ wire.register(Reached)
 
 
 class GroupPeers:
-    """One rank's connections to the other ranks of its replica group.
+    """One rank's connections to the other ranks of its replica group, and its open barriers.
 
-    ``lost`` is called, from any thread, when one of them is gone, which ends the whole group.
+    A ``Fleet`` owns one if its member has several ranks.  It is thread-safe: the ring thread enters
+    barriers, and each incoming connection has a thread that receives messages.
+
+    Args:
+        rank, ranks: this rank's number within the group, and the group's size.
+        lost: called from a new thread if another rank is gone while a barrier waits.  The group
+            can't go on without that rank.
     """
 
     def __init__(
         self, access: Access, rank: int, ranks: int, lost: Callable[[FtrainError], None]
     ) -> None:
-        self._access, self._rank, self._ranks, self._lost = access, rank, ranks, lost
-        self._lock = threading.Lock()  # of everything below
-        self._channels: list[BlockingChannel] = []  # by round
+        self._access = access
+        self._rank = rank
+        self._ranks = ranks
+        self._on_lost = lost
+
+        self._lock = threading.Lock()  # guards the fields of this block
+        self._channels: list[BlockingChannel] = []  # outgoing, indexed by barrier round
         self._barriers: dict[Point, GroupBarrier] = {}
-        self._passed: dict[Point, Callable[[], None]] = {}
-        self._oldest = 0  # view
-        self._gone: Exception | None = None  # why one of them is
+        self._on_passed: dict[Point, Callable[[], None]] = {}  # barriers that this rank waits in
+        self._oldest_view = 0  # messages about earlier views are ignored
+        self._connection_error: Exception | None = None  # the first, which shows a rank is gone
         self._closed = False
-        self._listener = PeerListener(access, self._listen, _FOR_EVER_S)
+
+        self._listener = PeerListener(access, self._receive_from, _NO_TIMEOUT_S)
         self.address = self._listener.address
 
     def connect(self, addresses: Sequence[str]) -> None:
-        """Connect, given all ranks' addresses in order; PeerLostError or AuthenticationError."""
-        for peer in told_by(self._rank, self._ranks):
-            channel = self._access.connect(addresses[peer], _CONNECT_S)
-            channel.settimeout(_FOR_EVER_S)
+        """Connect to the rank that this one notifies in each barrier round.
+
+        ``addresses`` has every rank's ``address``, in rank order.  Raises PeerLostError or
+        AuthenticationError.
+        """
+        for rank in told_by(self._rank, self._ranks):
+            channel = self._access.connect(addresses[rank], _CONNECT_S)
+            channel.settimeout(_NO_TIMEOUT_S)
             with self._lock:
                 self._channels.append(channel)
 
     def reach(self, view: int, op: OpId, passed: Callable[[], None]) -> None:
-        """This rank has the whole of an operation in the ring of a view; ``passed`` is called, by
-        any thread, once all ranks of the group have."""
+        """Enter the barrier of ``op`` in ``view``, without waiting for the other ranks.
+
+        The ring thread calls this when this rank has the whole result.  Once all ranks of the group
+        have entered, ``passed`` is called, from this thread or from a receiving thread.
+        """
         point = (view, op.tag, op.number)
         with self._lock:
-            self._passed[point] = passed
+            self._on_passed[point] = passed
             self._barrier(point).reach()
-        self._go_on(point)
+        self._advance(point)
 
     def forget_before(self, view: int) -> None:
-        """Drop the barriers of earlier views, whose operations are decided."""
+        """Drop the barriers of earlier views, once the coordinator has decided their operations."""
         with self._lock:
-            self._oldest = view
-            for point in [one for one in self._barriers if one[0] < view]:
+            self._oldest_view = view
+            obsolete = [point for point in self._barriers if point[0] < view]
+            for point in obsolete:
                 del self._barriers[point]
-                self._passed.pop(point, None)
+                self._on_passed.pop(point, None)
 
     def close(self) -> None:
         """Close the listener and all connections."""
         with self._lock:
             self._closed = True
             channels = tuple(self._channels)
+
+        # Closing the listener joins the receiving threads, which may be blocked in a send.
         for channel in channels:
             channel.interrupt()
         self._listener.close()
         for channel in channels:
             channel.close()
 
-    # ------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------ internals
 
     def _barrier(self, point: Point) -> GroupBarrier:
-        found = self._barriers.get(point)
-        if found is None:
-            if len(self._barriers) >= _POINTS_MAX:
-                raise RemoteProtocolError(f"{_POINTS_MAX} operations are whole and not over")
-            found = self._barriers[point] = GroupBarrier(self._ranks)
-        return found
+        """Return a barrier, which this rank's entry or a faster rank's message creates.
 
-    def _go_on(self, point: Point) -> None:
-        passed = None
+        The caller holds the lock.
+        """
+        barrier = self._barriers.get(point)
+        if barrier is None:
+            if len(self._barriers) >= _OPEN_BARRIERS_MAX:
+                raise RemoteProtocolError(f"{_OPEN_BARRIERS_MAX} operations are whole and not over")
+            barrier = GroupBarrier(self._ranks)
+            self._barriers[point] = barrier
+        return barrier
+
+    def _advance(self, point: Point) -> None:
+        """Send the barrier's messages that are due, and call its callback if it is passed."""
+        on_passed = None
         with self._lock:
             barrier = self._barriers.get(point)
-            if barrier is None:
+            if barrier is None:  # another thread has just passed or dropped it
                 return
             try:
-                for number in barrier.to_say():
-                    self._channels[number].send(Reached(point, number))
+                for barrier_round in barrier.to_say():
+                    self._channels[barrier_round].send(Reached(point, barrier_round))
             except FtrainError as error:
-                self._gone = self._gone or error
+                self._connection_error = self._connection_error or error
             if barrier.passed:
                 del self._barriers[point]
-                passed = self._passed.pop(point)
-        if passed is not None:
-            passed()
-        self._tell()
+                on_passed = self._on_passed.pop(point)
 
-    def _listen(self, channel: BlockingChannel) -> None:
-        """Receive one peer's barrier messages; each peer has its own thread."""
-        own, peer = self._access.identity, channel.peer
-        if (peer.node // self._ranks, peer.incarnation) != (
-            own.node // self._ranks,
-            own.incarnation,
-        ):
-            return  # it is none
+        if on_passed is not None:
+            on_passed()
+        self._report_lost_rank()
+
+    def _receive_from(self, channel: BlockingChannel) -> None:
+        """Receive one rank's barrier messages until its connection ends, in its own thread."""
+        own = self._access.identity
+        sender = channel.peer
+        is_same_group = sender.node // self._ranks == own.node // self._ranks
+        if not is_same_group or sender.incarnation != own.incarnation:
+            return
+
         try:
             while True:
                 message = channel.receive()
@@ -137,20 +172,27 @@ class GroupPeers:
                     raise RemoteProtocolError(
                         f"{channel.peer} sent something other than a barrier message"
                     )
+                view = message.point[0]
                 with self._lock:
-                    if message.point[0] < self._oldest:
+                    if view < self._oldest_view:
                         continue
                     self._barrier(message.point).heard(message.number)
-                self._go_on(message.point)
-        except (FtrainError, ValueError) as error:
+                self._advance(message.point)
+        except (FtrainError, ValueError) as error:  # ValueError: there is no such barrier round
             with self._lock:
-                self._gone = self._gone or error
-            self._tell()
+                self._connection_error = self._connection_error or error
+            self._report_lost_rank()
 
-    def _tell(self) -> None:
-        """Report a lost peer only if a barrier waits: ranks exit one by one after a run."""
+    def _report_lost_rank(self) -> None:
+        """Call ``lost`` if a connection has failed and this rank waits in a barrier.
+
+        A closed connection alone is no failure, because ranks exit one by one after a run.
+        """
         with self._lock:
-            error = self._gone if self._passed and not self._closed else None
-        if error is not None:  # by another thread, because whoever is told may wait for this one
-            why = PeerLostError(f"a rank of this replica group is gone: {error}")
-            threading.Thread(target=self._lost, args=(why,), daemon=True).start()
+            is_waiting = self._on_passed and not self._closed
+            error = self._connection_error if is_waiting else None
+
+        # The callback needs its own thread: it joins the ring thread, which may be this one.
+        if error is not None:
+            failure = PeerLostError(f"a rank of this replica group is gone: {error}")
+            threading.Thread(target=self._on_lost, args=(failure,), daemon=True).start()

@@ -1,4 +1,15 @@
-"""A peer's running collective operations: their state, input backups and stall detection."""
+"""A peer's running collective operations: their numbers, progress, input backups and stalls.
+
+:class:`~ftrain.comms.fleet.fleet.Fleet` owns these objects, and decides when they change.
+
+An operation's ID is a *tag* and a number that counts the operations of that tag.  All peers open
+them in the same order, so they agree on IDs without messages.  ``Counts`` holds one such number for
+each tag.  A parameter named ``first`` holds the numbers of a view's first operations.
+
+An *attempt* is one run of an operation in one view.  An attempt is *undone* when it is aborted and
+its inputs are restored.  A *round* is a sequence of operations in the middle of which no member
+joins; it is encoded in the operations' numbers (:mod:`.protocol.rounds`).
+"""
 
 from __future__ import annotations
 
@@ -19,33 +30,35 @@ from ftrain.comms.fleet.ring.part import Operation, Part
 from ftrain.comms.fleet.ring.ring import Ring
 from ftrain.comms.fleet.ring.work import Handle, Work
 
-_SPARE_MAX = 64
-_IDLE_TIMES = 256  # an idle buffer is freed once the pool has served this many times its size
+_SPARE_MAX = 64  # unused buffers that a pool keeps
+_IDLE_TIMES = 256  # an unused buffer is freed once the pool has served this many times its size
 
 
 class BufferPool:
-    """Reusable buffers for backups of inputs that a collective overwrites. Thread-safe."""
+    """Reusable buffers for the backups of inputs that a collective overwrites.  Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._taken_bytes = 0  # so far: the clock by which buffers age
-        self._spare: list[tuple[int, memoryview]] = []  # kept until, and which; newest first
+        self._taken_bytes = 0  # the total of all requests, which is the clock by which buffers age
+        # Pairs of the `_taken_bytes` at which a buffer expires, and the buffer; newest first.
+        self._spare: list[tuple[int, memoryview]] = []
 
     def take(self, nbytes: int) -> memoryview:
-        """Return an uninitialized buffer of ``nbytes``."""
+        """Return an uninitialized buffer of ``nbytes``, from a spare of at most twice that size."""
         with self._lock:
             self._taken_bytes += nbytes
             for index, (_, spare) in enumerate(self._spare):
                 if nbytes <= spare.nbytes <= 2 * nbytes:
                     del self._spare[index]
                     return spare[:nbytes]
-        return np.empty(nbytes, np.uint8).data  # not filled, as a bytearray would be
+        return np.empty(nbytes, np.uint8).data  # a bytearray would spend time on zeroing it
 
     def give(self, buffer: memoryview) -> None:
-        """Return a buffer to the pool."""
-        whole = memoryview(buffer.obj)
+        """Put a buffer from :meth:`take` back into the pool, and free the expired spares."""
+        whole = memoryview(buffer.obj)  # take() may have returned a slice
         with self._lock:
-            kept = [one for one in self._spare[: _SPARE_MAX - 1] if one[0] > self._taken_bytes]
+            newest = self._spare[: _SPARE_MAX - 1]
+            kept = [(expiry, spare) for expiry, spare in newest if expiry > self._taken_bytes]
             self._spare = [(self._taken_bytes + _IDLE_TIMES * whole.nbytes, whole), *kept]
 
 
@@ -69,22 +82,35 @@ class FleetHandle(Handle):
 
 @dataclass(slots=True)
 class FleetOp:
-    """An operation that has begun on this peer and not ended.
+    """An operation that this peer has opened and that has not ended.  It outlives broken rings.
 
-    Each of ``works`` builds a part from (rank, ranks), or raises UsageError or FleetChangedError.
-    With ``retry``, the survivors repeat the operation if a membership change aborts it.
+    It changes only under the lock of its ``Fleet``.
+
+    Attributes:
+        handle: what the caller waits on.
+        retry: the survivors repeat the operation if a failure aborts it.
+        works: for each part so far, a function that builds it from this peer's rank in the ring
+            and the ring's size.  It may raise UsageError or FleetChangedError.
+        complete: the last part has been added.  This says nothing about the result.
+        attempt: the view in which the current attempt began; 0 if the operation is on no ring.
+            A repair keeps it, because the result is still that of the earlier view.
+        members, lost: that view's members, and the members that had failed and not rejoined.
+        put: how many of ``works`` the current attempt has put on the ring.
+        parts: the parts that a halted ring has handed back, by number.  It is empty while a ring
+            has them.
+        backups: the pooled buffers in which the current attempt saves the inputs.
     """
 
     handle: FleetHandle
     retry: bool
     works: list[Callable[[int, int], Work]] = field(default_factory=list)
     complete: bool = False
-    attempt: int = 0  # view in which it began; 0: it is on no ring
+    attempt: int = 0
     members: tuple[int, ...] = ()
     lost: frozenset[int] = frozenset()
-    put: int = 0  # parts that are on the ring
-    parts: dict[int, Part] = field(default_factory=dict)  # once its ring was halted
-    backups: list[memoryview] = field(default_factory=list)  # of the parts that are on the ring
+    put: int = 0
+    parts: dict[int, Part] = field(default_factory=dict)
+    backups: list[memoryview] = field(default_factory=list)
 
     @property
     def op(self) -> OpId:
@@ -92,204 +118,272 @@ class FleetOp:
         return self.handle.op
 
     def undone(self) -> FleetChangedError:
-        """The error for the caller when the operation is aborted and not retried."""
+        """Return the error that the caller gets if the operation is aborted and not retried."""
         return FleetChangedError(f"operation {self.op.number} was undone: members were lost")
 
     def halted(self, found: Operation) -> None:
-        """Record how far the operation had come when its ring was halted."""
+        """Take over the parts, with their progress, from the halted ring's record ``found``."""
         self.parts = dict(found.parts)
 
     def state(self) -> OpState:
-        """The operation's progress, as reported to the coordinator after a halt."""
+        """Return the progress that this peer reports after a halt, for the verdict."""
         parts = [self.parts[number] for number in sorted(self.parts)]
-        if not self.attempt or not self.complete or len(parts) < len(self.works):
+        all_parts_started = self.attempt and self.complete and len(parts) >= len(self.works)
+        if not all_parts_started:
             return OpState(self.op, self.attempt, False)
-        whole = all(part.plan.done for part in parts)
+
+        has_whole_result = all(part.plan.done for part in parts)
+        # Each peer keeps only its own segment of a reduce-scatter, so no other peer can supply it.
         can_repair = all(part.work.kind is not Kind.REDUCE_SCATTER for part in parts)
-        held = [here for part in parts for here in part.held()]
-        return OpState(self.op, self.attempt, whole, bitmap_of(held) if can_repair else b"")
+        held = [is_here for part in parts for is_here in part.held()]
+        bitmap = bitmap_of(held) if can_repair else b""
+        return OpState(self.op, self.attempt, has_whole_result, bitmap)
 
     def undo(self, backups: BufferPool) -> None:
-        """Abort the attempt and restore the inputs."""
+        """Abort the attempt and restore the inputs.  The operation can then be started again."""
         for part in self.parts.values():
             part.restore()
-        self._give_back(backups)
-        self.parts, self.attempt, self.put = {}, 0, 0
+        self._release_backups(backups)
+        self.parts = {}
+        self.attempt = 0
+        self.put = 0
 
     def finish(self, backups: BufferPool) -> None:
         """Release the backups and complete the handle, once all members have the result."""
-        self._give_back(backups)
-        self.handle.view, self.handle.members = self.attempt, self.members
+        self._release_backups(backups)
+        self.handle.view = self.attempt
+        self.handle.members = self.members
         self.handle.lost = self.lost
         self.handle.end()
 
-    def _give_back(self, backups: BufferPool) -> None:
+    def _release_backups(self, pool: BufferPool) -> None:
         for backup in self.backups:
-            backups.give(backup)
+            pool.give(backup)
         self.backups.clear()
 
     def sources(self, decision: Decision, ring: tuple[int, ...]) -> dict[int, dict[ChunkId, int]]:
-        """For each part, which rank of the new ring passes on each chunk that somebody lacks."""
-        ranks = {peer: rank for rank, peer in enumerate(ring)}
-        ids = [(n, chunk) for n in sorted(self.parts) for chunk in self.parts[n].layout.ids()]
-        held = {ranks[peer]: bits_of(bits, len(ids)) for peer, bits in decision.held}
-        found: dict[int, dict[ChunkId, int]] = {number: {} for number in self.parts}
-        for index, (number, chunk) in enumerate(ids):
+        """Plan a repair: choose the sender of each result chunk that some survivor lacks.
+
+        The sender is the lowest rank that holds the chunk, so all survivors derive the same plan.
+
+        Args:
+            decision: has each survivor's bitmap of chunks, in the order of :meth:`state`.
+            ring: the peers of the new ring, in order.
+
+        Returns:
+            For each part's number, a map from such a chunk to its sender's rank in ``ring``.
+        """
+        rank_of = {peer: rank for rank, peer in enumerate(ring)}
+        chunks = [
+            (number, chunk)
+            for number in sorted(self.parts)
+            for chunk in self.parts[number].layout.ids()
+        ]
+        held = {rank_of[peer]: bits_of(bitmap, len(chunks)) for peer, bitmap in decision.held}
+
+        senders: dict[int, dict[ChunkId, int]] = {number: {} for number in self.parts}
+        for index, (number, chunk) in enumerate(chunks):
             if not all(bits[index] for bits in held.values()):
-                found[number][chunk] = min(rank for rank, bits in held.items() if bits[index])
-        return found
+                senders[number][chunk] = min(rank for rank, bits in held.items() if bits[index])
+        return senders
 
 
 class Operations:
-    """Numbers and tracks a peer's operations.  Not thread-safe: the owner holds a lock."""
+    """Numbers and tracks one peer's operations.  Not thread-safe: its ``Fleet`` holds a lock."""
 
     def __init__(self) -> None:
-        self.counts: dict[int, int] = {}  # for each tag, the number of the next one
-        self.round = 0  # number of its first operations; 0: there are no rounds
+        self.counts: dict[int, int] = {}  # tag -> number of its next operation
+        self.round = 0  # number of the current round's first operations; 0 if rounds are not used
         self.running: dict[OpId, FleetOp] = {}
-        self.newest: dict[int, int] = {}  # for each tag, the highest number that is over
-        # What a change undid and is not tried again here.  Of what ended so, others may not have
-        # heard yet; what has yet to begin here ends so as soon as it does.
+        self.newest: dict[int, int] = {}  # tag -> highest number of an operation that has ended
+
+        # Aborted operations that this peer does not retry.  There are two kinds:
+        # - One that has already failed here is still reported after a halt, since other peers may
+        #   have missed the verdict.  If it were absent, the coordinator would count it as done.
+        # - One that this peer has not opened yet fails as soon as it is opened without `retry`.
         self.undone: set[OpId] = set()
 
     def begin_at(self, first: Counts) -> None:
-        """Start numbering at ``first``, where this peer joins."""
+        """Start numbering at ``first``, the first operations of the view that this peer joins."""
         self.round = round_of(first)
         self.counts = {tag: max(number, self.next(tag)) for tag, number in first}
 
     def begin_round(self) -> None:
-        """Advance the numbering to the first round in which nothing has begun."""
+        """Advance the numbering to the first round in which no operation has been opened."""
         self.round = next_round(self.counts)
+        # The last tag is always listed, so that the counts show the round before any tag is used.
         self.counts = dict.fromkeys((*self.counts, TAGS_MAX - 1), self.round)
 
     def next(self, tag: int) -> int:
-        """The number of the next operation with ``tag``."""
+        """Return the number of the next operation with ``tag``."""
         return self.counts.get(tag, self.round)
 
     @property
     def in_round(self) -> bool:
-        """Whether something of a round has begun, so that the rest of it has to follow."""
+        """Whether an operation of the current round has been opened, so the rest must follow."""
         return bool(self.round) and max(self.counts.values(), default=0) > self.round
 
     def open(self, tag: int, *, retry: bool) -> FleetOp:
-        """Open the next operation with ``tag``."""
+        """Number the next operation with ``tag``, and record it as running."""
         number = self.next(tag)
         self.counts[tag] = number + 1
         op = FleetOp(FleetHandle(OpId(tag, number)), retry)
         self.running[op.op] = op
-        if retry:
+        if retry:  # if it was aborted in advance, the other peers are retrying it
             self.undone.discard(op.op)
         return op
 
     def take_back(self, op: FleetOp) -> None:
-        """Undo :meth:`open` if ``op`` has no parts and is the newest of its tag."""
-        tag, number = op.op.tag, op.op.number
+        """Reverse :meth:`open` if ``op`` has no parts and is the newest of its tag."""
+        tag = op.op.tag
+        number = op.op.number
         if not op.works and self.counts.get(tag) == number + 1:
             self.running.pop(op.op, None)
             self.counts[tag] = number
 
     def settle(self, verdicts: Mapping[OpId, Verdict]) -> list[FleetOp]:
-        """Record the aborted operations; returns the running ones that are not retried."""
-        ended: list[FleetOp] = []
-        for op in (op for op, verdict in verdicts.items() if verdict is Verdict.UNDONE):
-            running = self.running.get(op)
-            if running is not None and not running.retry:
-                ended.append(running)
-            if running in ended or op.number >= self.next(op.tag):
-                self.undone.add(op)
-        return ended
+        """Record which operations the coordinator has aborted after a halt.
+
+        Returns the running ones that are not retried.  The caller has to close and fail them.
+        """
+        not_retried: list[FleetOp] = []
+        for op_id, verdict in verdicts.items():
+            if verdict is not Verdict.UNDONE:
+                continue
+            op = self.running.get(op_id)
+            if op is not None and not op.retry:
+                not_retried.append(op)
+            is_unopened = op_id.number >= self.next(op_id.tag)
+            if op in not_retried or is_unopened:
+                self.undone.add(op_id)
+        return not_retried
 
     def returned(self, op: FleetOp) -> None:
-        """Close a completed operation, which proves that all members know of earlier aborts."""
+        """Close an operation that the ring has completed.
+
+        All members took part in it, so all have seen the earlier verdicts.  The aborted operations
+        that have already failed here therefore need not be reported any more.
+        """
         self.close(op)
-        self.undone = {op for op in self.undone if op.number >= self.next(op.tag)}
+        self.undone = {op_id for op_id in self.undone if op_id.number >= self.next(op_id.tag)}
 
     def close(self, op: FleetOp) -> None:
-        """Record that ``op`` has ended."""
+        """Record that ``op`` has ended, with or without a result."""
         self.running.pop(op.op, None)
         self.newest[op.op.tag] = max(op.op.number, self.newest.get(op.op.tag, -1))
 
     def waiting(self) -> list[FleetOp]:
-        """The operations that are on no ring, in order."""
+        """Return the running operations that are on no ring, in the order of their IDs."""
         return [op for _, op in sorted(self.running.items()) if not op.attempt]
 
     def begun(self) -> Counts:
-        """The number of the next operation of each tag."""
+        """Return the number of each tag's next operation, for the report after a halt."""
         return tuple(sorted(self.counts.items()))
 
     def started(self, *, waiting: bool, leaving: bool) -> Counts:
-        """For each tag, the first operation that may as well begin in the next view: one
-        that has parts and is on no ring; while all are ``waiting``, any.  Where there are rounds it
-        is the first one of a round, unless this peer is ``leaving`` and begins no more of them."""
+        """Return, for each tag, the first operation that this peer could run in the next view.
+
+        This is the answer to a ``Hold``.  The coordinator chooses the next view's first operations
+        from all peers' answers (``first_of`` in :mod:`.protocol.verdicts`).
+
+        Args:
+            waiting: the current view has too few members to run operations.
+            leaving: this peer leaves the fleet, and opens no further operation.
+        """
         counts = dict(self.counts)
-        for op in sorted(self.undone):  # a joiner must not wait for the others there
-            if op.number == counts.get(op.tag, 0) and not leaving:
-                counts[op.tag] = op.number + 1
-        for one in [one for one in self.waiting() if one.works or waiting]:
-            counts[one.op.tag] = min(counts[one.op.tag], one.op.number)
+
+        # The view must begin after the operations that were aborted in advance.  A joiner would
+        # otherwise wait in one of them for peers that have already given it up.
+        for op_id in sorted(self.undone):
+            if op_id.number == counts.get(op_id.tag, 0) and not leaving:
+                counts[op_id.tag] = op_id.number + 1
+
+        # An operation that has parts but is on no ring can move to the next view.  One without
+        # parts stays in the view in which it was opened, unless that view can't run it.
+        for op in self.waiting():
+            if op.works or waiting:
+                counts[op.op.tag] = min(counts[op.op.tag], op.op.number)
+
+        # With rounds a view begins at the start of a round, but a peer may leave in mid-round.
         if self.round and not leaving:
             counts = dict.fromkeys(counts, next_round(counts))
         return tuple(sorted(counts.items()))
 
     def drained(self, first: Counts) -> bool:
-        """Whether all operations before ``first`` have begun and ended here."""
-        under_way = any(is_before(op, first) for op in self.running)
-        return not under_way and all(self.next(tag) >= number for tag, number in first)
+        """Whether all operations before ``first`` have been opened here, and have ended."""
+        any_running = any(is_before(op_id, first) for op_id in self.running)
+        return not any_running and all(self.next(tag) >= number for tag, number in first)
 
     def beyond(self, first: Counts) -> list[FleetOp]:
-        """The running operations from ``first`` on."""
+        """Return the running operations from ``first`` on."""
         return [op for op in self.running.values() if not is_before(op.op, first)]
 
     def over_beyond(self, first: Counts) -> bool:
-        """Whether an operation from ``first`` on has ended."""
-        return any(not is_before(OpId(*newest), first) for newest in self.newest.items())
+        """Whether any operation from ``first`` on has already ended."""
+        return any(not is_before(OpId(tag, number), first) for tag, number in self.newest.items())
 
     def states(self) -> tuple[OpState, ...]:
-        """Everything that is under way, after a halt."""
-        ended = (op for op in sorted(self.undone) if op.number < self.next(op.tag))
+        """Return the report after a halt: the running operations, and those that failed here.
+
+        The coordinator counts an opened operation that is not listed as completed.
+        """
+        failed = (op_id for op_id in sorted(self.undone) if op_id.number < self.next(op_id.tag))
         running = (op.state() for _, op in sorted(self.running.items()))
-        return (*running, *(OpState(op, 0, False) for op in ended))
+        return (*running, *(OpState(op_id, 0, False) for op_id in failed))
 
     def fail(self, error: FtrainError) -> None:
         """End all running operations with ``error``."""
-        running, self.running = list(self.running.values()), {}
+        running = list(self.running.values())
+        self.running = {}
         for op in running:
             op.handle.end(error)
 
 
 def is_before(op: OpId, first: Counts) -> bool:
-    """Whether an operation comes before the first ones of a view."""
+    """Whether ``op`` precedes the view that begins at ``first``, and so belongs to an older one."""
     return op.number < first_of_tag(first, op.tag)
 
 
 class StallDetector:
-    """Detects that a ring has pending operations but has moved no byte for ``stall_s``."""
+    """Detects that a ring has pending operations but has moved no byte for ``stall_s``.
+
+    A hung peer closes no connection, so a stall is what makes the coordinator ping the members.
+    The ``Fleet`` calls all methods under its lock.
+    """
 
     def __init__(self, stall_s: float) -> None:
         self._stall_s = stall_s
-        self._moved = (0, 0.0)  # what the ring had moved, and since when it is that
-        self.deadline_s = self._overdue_at = math.inf
+        self._progress = 0  # the ring's frames plus bytes; only a change of it matters
+        self._progress_at_s = 0.0  # when it last changed, or the ring was last idle
+        self.deadline_s = math.inf  # the length of the deadline
+        self._overdue_at_s = math.inf
 
     def set_deadline(self, seconds: float) -> None:
-        """Make a wait for other peers to begin overdue once ``seconds`` have passed."""
-        self.deadline_s, self._overdue_at = seconds, time.monotonic() + seconds
+        """Report a wait for other peers to begin an operation as overdue after ``seconds``."""
+        self.deadline_s = seconds
+        self._overdue_at_s = time.monotonic() + seconds
 
     def begin(self) -> None:
         """Start measuring a new ring."""
-        self._moved = (0, time.monotonic())
+        self._progress = 0
+        self._progress_at_s = time.monotonic()
 
     def stall(self, ring: Ring) -> Stall:
-        """Return the ring's stall state. Call this on every tick."""
-        now = time.monotonic()
-        waits, under_way = ring.waits()
-        if not (waits or under_way):
-            self._moved = (0, now)
+        """Return whether and why the ring is stalled.  The link thread calls this every tick."""
+        now_s = time.monotonic()
+        waits_for_peers, should_move = ring.waits()
+        if not (waits_for_peers or should_move):
+            self._progress = 0
+            self._progress_at_s = now_s
             return Stall.NO
-        moved = ring.moved + ring.traffic()
-        if moved != self._moved[0]:
-            self._moved = (moved, now)
-        if now - self._moved[1] <= self._stall_s:
+
+        progress = ring.moved + ring.traffic()
+        if progress != self._progress:
+            self._progress = progress
+            self._progress_at_s = now_s
+        if now_s - self._progress_at_s <= self._stall_s:
             return Stall.NO
-        if under_way:
+
+        if should_move:
             return Stall.STUCK
-        return Stall.OVERDUE if now > self._overdue_at else Stall.WAITS
+        return Stall.OVERDUE if now_s > self._overdue_at_s else Stall.WAITS

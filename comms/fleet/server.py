@@ -1,4 +1,16 @@
-"""A fleet's coordinator as a server: :class:`FleetCoordinator` over connections and a store."""
+"""The fleet coordinator's I/O: connects the :class:`FleetCoordinator` state machine to its peers.
+
+One event loop does everything but storing and the search for a ring order, which run in threads:
+
+- A task for each peer passes that peer's messages to the machine.
+- :meth:`FleetServer.run` ticks the machine.
+- One output task takes what the machine wants done.  It first stores the machine's *hard state*,
+  which has the current view, and only then sends the directives.
+
+Because of that order, a coordinator may die at any point.  Its successor loads a state that is at
+least as new as anything a peer has been told, so no view number is used twice.  A coordinator also
+stays silent while its lease may have expired, since another one may have been elected by then.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +50,11 @@ from ftrain.comms.transport.tls import server_context
 from ftrain.comms.wire import BAD_INPUT
 
 TICK_S = 0.05
-_STORE_PAUSE_S = 0.2  # before what could not be stored is stored again
-_LOOK_S = 0.01
-_YIELD_S = 5.0  # for a peer to be found out as lost whose place another launch takes
-_TAKEN = (
+_STORE_RETRY_S = 0.2
+_LEASE_POLL_S = 0.01
+# How long a peer from another launch waits for the peer with its number to be declared lost.
+_TAKEOVER_WAIT_S = 5.0
+_NUMBER_TAKEN = (
     "another launch has a replica group of this number in the fleet: give every launch groups of"
     " its own, with fleet.group"
 )
@@ -53,7 +66,7 @@ def encode_hard(hard: FleetHard) -> bytes:
 
 
 def decode_hard(state: bytes | None) -> FleetHard | None:
-    """What :func:`encode_hard` made; RunDirectoryError for anything else."""
+    """Reverse :func:`encode_hard`; None for an empty store, RunDirectoryError for invalid bytes."""
     if state is None:
         return None
     try:
@@ -65,20 +78,25 @@ def decode_hard(state: bytes | None) -> FleetHard | None:
 
 
 class FleetServer:
-    """Runs until it is cancelled, or another coordinator leads.
+    """Serves a fleet's peers for one term of one coordinator.
+
+    It runs in the process of ``launch/coordinator/fleet_coordinator.py``, or in the thread of
+    ``standalone.py``.
 
     Args:
-        machine: made from what the store held.
-        save: stores durably before it returns, from a thread; what it raises is told, and it is
-            tried again, while nothing that depends on it is said.
-        announce: receives events for observers.
-        assured_s: for how long nobody else can lead; nothing is said when that is not positive.
-        topology: has links measured, for a better order of the ring; None: nobody does.
-        dark_s: after which the connection to a peer counts as ended whose host is silent, though
-            its process would have more time.
+        machine: the state machine, created from what the store held.
+        run_id, secret: the fleet's name and secret, which peers prove in the handshake.
+        save: stores the hard state durably before it returns, and is called from a thread.  After
+            an FtrainError the server warns and retries, and sends no directive meanwhile.
+        announce: receives the notices for the user and the event log.
+        assured_s: returns for how many more seconds the lease rules out another leader.  Unless
+            that is positive, the machine does not tick and its directives wait.
+        topology: schedules link measurements to find a faster ring order; None for no probing.
+        dark_s: a peer's connection ends once its host has acknowledged no data for this long, even
+            if the machine would wait longer for a process that merely does not answer.
         encrypt: peers have to use TLS.
-        sites: checks the network to each new host, and answers ``ftrain check-site``; None: peers
-            are admitted unchecked.
+        sites: checks the network to each new host, and answers ``ftrain check-site``.  With None,
+            peers are admitted unchecked.
     """
 
     def __init__(
@@ -97,92 +115,125 @@ class FleetServer:
     ) -> None:
         self._sites = sites
         self._encrypt = encrypt
-        self._dark_s = dark_s
+        self._host_timeout_s = dark_s
         self._machine = machine
-        self._identity = Identity(run_id, "fleet", -1, 0)
+        self._identity = Identity(run_id, "fleet", -1, 0)  # -1: the coordinator is no peer
         self._secret = secret
-        self._save, self._announce, self._assured_s = save, announce, assured_s
+        self._save = save
+        self._announce = announce
+        self._lease_left_s = assured_s
         self._topology = topology
-        self._arranging: asyncio.Future[Better | None] | None = None
-        self._channels: dict[int, Channel] = {}
-        self._launches: dict[int, str] = {}  # of who is connected
-        self._dirty = asyncio.Event()
+
+        self._order_search: asyncio.Future[Better | None] | None = None  # runs in a thread
+        self._channels: dict[int, Channel] = {}  # peer -> its current connection
+        self._launches: dict[int, str] = {}  # peer -> the launch behind that connection
+        self._output_due = asyncio.Event()  # set after an input to the machine
         self._server: Server | None = None
         self._storing = False
 
     async def run(
         self, listener: socket.socket | str, ready: Callable[[str], None] | None = None
     ) -> None:
-        """Serve, telling ``ready`` the address; raises LeadershipLostError when ``save`` does."""
+        """Serve peers until the task is cancelled, or another coordinator has taken over.
+
+        Args:
+            listener: a listening socket, or the ``host:port`` on which to listen.
+            ready: called with the address once peers can connect.
+
+        Raises:
+            LeadershipLostError: ``save`` has found that another coordinator leads.
+        """
+        # Create the TLS context now, or the first peer's handshake would block the loop for it.
         if self._encrypt:
-            server_context()  # else the first peer would stop the loop for it
+            server_context()
         self._server = await serve(
-            listener, self._identity, self._secret, self._serve, encrypt=self._encrypt
+            listener, self._identity, self._secret, self._serve_peer, encrypt=self._encrypt
         )
-        pump = asyncio.get_running_loop().create_task(self._pump())
+        output_task = asyncio.get_running_loop().create_task(self._store_and_send())
+
         try:
             if ready is not None:
                 ready(self._server.address)
-            while not pump.done():
+            while not output_task.done():
                 await asyncio.sleep(TICK_S)
-                # Nobody could hear, and so answer, what is not stored yet or must not be said.
-                if not self._storing and self._assured_s() > 0:
+                # The machine's time stands still while its output is held back.  Otherwise it would
+                # remove peers for not answering directives that they never got.
+                if not self._storing and self._lease_left_s() > 0:
                     self._machine.tick()
-                    self._arrange()
-                self._dirty.set()
-            await pump
+                    self._improve_ring_order()
+                self._output_due.set()
+            await output_task  # raises what ended it
         finally:
-            pump.cancel()
+            output_task.cancel()
             self._server.close()
             await self._server.wait_closed()
             with suppress(asyncio.CancelledError):
-                await pump
+                await output_task
 
-    async def _serve(self, channel: Channel) -> None:
+    # ------------------------------------------------------------------ one task for each peer
+
+    async def _serve_peer(self, channel: Channel) -> None:
+        """Decide whether the machine hears of an authenticated connection, and then serve it."""
         peer = channel.peer
         if peer.role == SITE_CHECK and self._sites is not None:
             await self._sites.answer(channel)
         if peer.role != "rank" or peer.node < 0:
             return
-        if self._is_superseded(peer):
-            await self._send_away(channel, _TAKEN)
-            return
-        first = await channel.receive()
-        if why := await self._network_problem(channel, first):
-            await self._send_away(channel, why)
-            return
-        launch = first.launch if isinstance(first, PeerStatus) else ""
-        old = self._channels.get(peer.node)
-        foreign = old is not None and self._launches.get(peer.node) != launch
-        if self._is_superseded(peer) or (old and foreign and not await self._gone(old)):
-            await self._send_away(channel, _TAKEN)
-            return
-        channel.require_host(self._dark_s)
-        self._launches[peer.node] = launch
-        if old := self._channels.get(peer.node):
-            old.close()
-        self._channels[peer.node] = channel
-        await self._listen(channel, first)
 
-    async def _network_problem(self, channel: Channel, first: object) -> str:
-        """Check a new host.  The machine does not know of it yet, so no member waits for it."""
-        if self._sites is None or not isinstance(first, PeerStatus) or fault_of_status(first):
+        if self._is_superseded(peer):
+            await self._refuse(channel, _NUMBER_TAKEN)
+            return
+        first_message = await channel.receive()
+        if problem := await self._network_problem(channel, first_message):
+            await self._refuse(channel, problem)
+            return
+
+        # A launch may replace its own peer at once, as after a restart.  Another launch's peer
+        # must be gone first, because two launches may have been given the same group by mistake.
+        # The incarnation is checked again, since a newer one may have connected during the awaits.
+        launch = first_message.launch if isinstance(first_message, PeerStatus) else ""
+        previous = self._channels.get(peer.node)
+        is_other_launch = previous is not None and self._launches.get(peer.node) != launch
+        if self._is_superseded(peer) or (
+            previous and is_other_launch and not await self._wait_until_gone(previous)
+        ):
+            await self._refuse(channel, _NUMBER_TAKEN)
+            return
+
+        channel.require_host(self._host_timeout_s)
+        self._launches[peer.node] = launch
+        if replaced := self._channels.get(peer.node):
+            replaced.close()
+        self._channels[peer.node] = channel
+        await self._receive_from(channel, first_message)
+
+    async def _network_problem(self, channel: Channel, first_message: object) -> str:
+        """Run the site check on a new host, and return why it must not join; empty if it may.
+
+        The machine does not know of the peer yet, so no member waits for this check.  An invalid
+        first message passes here, and is rejected by :meth:`_receive_from`.
+        """
+        if self._sites is None:
             return ""
-        return await self._sites.refusal(channel, first, self._machine.hard.view)
+        if not isinstance(first_message, PeerStatus) or fault_of_status(first_message):
+            return ""
+        return await self._sites.refusal(channel, first_message, self._machine.hard.view)
 
     def _is_superseded(self, peer: Identity) -> bool:
-        old = self._channels.get(peer.node)
-        return old is not None and old.peer.incarnation > peer.incarnation
+        """Whether a newer incarnation of ``peer`` is connected."""
+        current = self._channels.get(peer.node)
+        return current is not None and current.peer.incarnation > peer.incarnation
 
-    async def _listen(self, channel: Channel, first: object) -> None:
-        """Pass a peer's messages on to the machine, until its connection ends."""
+    async def _receive_from(self, channel: Channel, first_message: object) -> None:
+        """Check a peer's messages and pass them on, until its connection ends or one is invalid."""
         peer = channel.peer
         self._machine.connected(peer.node, peer.incarnation)
-        self._dirty.set()
+        self._output_due.set()
         try:
             while True:
-                message = first or await channel.receive()
-                first = None
+                message = first_message or await channel.receive()
+                first_message = None
+
                 if isinstance(message, LinkMeasured):
                     if self._topology is not None:
                         self._topology.measured(peer.node, message)
@@ -192,6 +243,8 @@ class FleetServer:
                         raise RemoteProtocolError(f"{peer} sent what can't be: {why}")
                     self._machine.link_counters(peer.node, message)
                     continue
+
+                # Anything else has to be a status, and of the peer that made the handshake.
                 if not isinstance(message, PeerStatus) or (
                     (message.peer, message.incarnation) != (peer.node, peer.incarnation)
                 ):
@@ -200,28 +253,30 @@ class FleetServer:
                     self._machine.refuse(peer.node, peer.incarnation, why)
                     raise RemoteProtocolError(f"{peer} sent what can't be: {why}")
                 self._machine.receive(message)
-                self._dirty.set()
+                self._output_due.set()
         finally:
-            if self._channels.get(peer.node) is channel:
+            if self._channels.get(peer.node) is channel:  # else a new connection has replaced it
                 del self._channels[peer.node]
                 self._machine.disconnected(peer.node, peer.incarnation)
-                self._dirty.set()
+                self._output_due.set()
 
-    async def _gone(self, channel: Channel) -> bool:
-        """Whether a peer is out of the fleet, or is soon."""
+    async def _wait_until_gone(self, channel: Channel) -> bool:
+        """Wait for the channel's peer to disconnect or be out of the view; False on timeout."""
         peer = channel.peer
-        for _ in range(round(_YIELD_S / TICK_S)):
-            places = self._machine.hard.view.places
-            there = any((p.node, p.incarnation) == (peer.node, peer.incarnation) for p in places)
-            if channel.closed or not there:
+        for _ in range(round(_TAKEOVER_WAIT_S / TICK_S)):
+            is_in_view = any(
+                (place.node, place.incarnation) == (peer.node, peer.incarnation)
+                for place in self._machine.hard.view.places
+            )
+            if channel.closed or not is_in_view:
                 return True
             await asyncio.sleep(TICK_S)
         return False
 
-    async def _send_away(self, channel: Channel, why: str) -> None:
-        """Tell a peer to leave for a reason that only its user can remove."""
+    async def _refuse(self, channel: Channel, why: str) -> None:
+        """Tell a peer to leave for a reason that only its user can fix, bypassing the machine."""
         peer = channel.peer
-        number = self._machine.hard.number  # it must not take this for stale
+        number = self._machine.hard.number  # the peer would ignore an older number as stale
         directive = FleetDirective(
             peer.node,
             peer.incarnation,
@@ -233,45 +288,66 @@ class FleetServer:
         await channel.send(directive)
         await channel.finish()
 
-    def _arrange(self) -> None:
-        """Have links measured while nothing changes, and the ring's order bettered."""
+    # ------------------------------------------------------------------ ticks and output
+
+    def _improve_ring_order(self) -> None:
+        """Take one tick's step towards a faster ring order, unless the view is changing."""
         if self._topology is None or self._machine.phase is not Phase.STEADY:
             return
-        if self._arranging is not None and self._arranging.done():
-            better, self._arranging = self._arranging.result(), None
+
+        # If a search has found a better order, the machine makes a planned view change to it.
+        if self._order_search is not None and self._order_search.done():
+            better = self._order_search.result()
+            self._order_search = None
             if better is not None:
                 self._announce(Notice("fleet", f"the ring gets another order: {better.why}", {}))
                 self._machine.reorder(better.order)
                 return
+
+        # Ask peers for the measurements that are due.
         self._topology.stands(self._machine.hard.view)
-        for peer, wanted in self._topology.tick():
+        for peer, request in self._topology.tick():
             if channel := self._channels.get(peer):
                 with suppress(PeerLostError):
-                    channel.post(wanted)
-        if self._arranging is None and (question := self._topology.question()):
-            loop = asyncio.get_running_loop()
-            self._arranging = loop.run_in_executor(None, better_order, question)
+                    channel.post(request)
 
-    async def _pump(self) -> None:
-        """Store, then send: one after the other, whatever comes in meanwhile."""
+        # Search again when the measured rates have changed.  In a large fleet that takes seconds.
+        if self._order_search is None:
+            question = self._topology.question()
+            if question:
+                loop = asyncio.get_running_loop()
+                self._order_search = loop.run_in_executor(None, better_order, question)
+
+    async def _store_and_send(self) -> None:
+        """Carry out the machine's outputs one at a time: store, then send, then announce.
+
+        The machine keeps receiving messages while a store is in progress.  Only this task takes its
+        outputs, so a later directive can't overtake the store.
+        """
         while True:
-            await self._dirty.wait()
-            self._dirty.clear()
-            while self._assured_s() > 0 and (ready := self._machine.ready()):
+            await self._output_due.wait()
+            self._output_due.clear()
+            while self._lease_left_s() > 0:
+                ready = self._machine.ready()
+                if not ready:
+                    break
+
                 if ready.hard_state is not None:
                     await self._store(encode_hard(ready.hard_state))
-                for address, message in ready.messages:
-                    channel = self._channels.get(address)  # type: ignore[call-overload]
+                # A peer that misses a directive gets another when it sends its status again.
+                for peer, directive in ready.messages:
+                    channel = self._channels.get(peer)  # type: ignore[call-overload]
                     if channel is not None:
                         with suppress(PeerLostError):
-                            channel.post(message)
+                            channel.post(directive)
                 for effect in ready.effects:
                     if isinstance(effect, Announce):
                         self._announce(effect.notice)
 
     async def _store(self, state: bytes) -> None:
-        """Store ``state``, with retries, and wait until the lease allows announcing it."""
-        told, self._storing = False, True
+        """Store ``state``, retrying until that works, and wait until the lease allows sending."""
+        has_warned = False
+        self._storing = True
         while self._storing:
             try:
                 await asyncio.get_running_loop().run_in_executor(None, self._save, state)
@@ -279,10 +355,12 @@ class FleetServer:
             except LeadershipLostError:
                 raise
             except FtrainError as error:
-                if not told:
+                if not has_warned:
                     text = f"the fleet's membership can't change for now: {error}"
                     self._announce(Notice("warning", text, {}))
-                told = True
-                await asyncio.sleep(_STORE_PAUSE_S)
-        while self._assured_s() <= 0:  # a lease is renewed soon after etcd is back
-            await asyncio.sleep(_LOOK_S)
+                has_warned = True
+                await asyncio.sleep(_STORE_RETRY_S)
+
+        # After an outage of etcd, the write may succeed shortly before the lease is renewed.
+        while self._lease_left_s() <= 0:
+            await asyncio.sleep(_LEASE_POLL_S)

@@ -41,10 +41,12 @@ def run_coordinator(
     Raises:
         UsageError: an argument is invalid, or it can't listen on ``address``.
     """
-    if not (run_id and isinstance(secret, bytes) and secret) or min(ranks, members_min) < 1:
+    has_credentials = run_id and isinstance(secret, bytes) and secret
+    if not has_credentials or min(ranks, members_min) < 1:
         raise UsageError(
             "run_coordinator needs a run_id, a secret of bytes, and ranks and members_min above 0"
         )
+
     defaults = FleetConfig()
     limits = Limits(
         silence_ticks=round(defaults.silence_s / TICK_S),
@@ -58,21 +60,24 @@ def run_coordinator(
         announce=lambda notice: _log.info("%s", notice.text),
         encrypt=encrypt,
     )
+
+    # The socket listens before the thread starts, so peers can connect as soon as this yields.
     with listen_tcp(address) as listener:
-        bound = format_address(*listener.getsockname()[:2])
+        bound_address = format_address(*listener.getsockname()[:2])
         loop = asyncio.new_event_loop()
         task = loop.create_task(server.run(listener))
-        thread = threading.Thread(target=_run, args=(task,), name="ftrain-fleet", daemon=True)
+        thread = threading.Thread(target=_run_loop, args=(task,), name="ftrain-fleet", daemon=True)
         thread.start()
         try:
-            yield bound
+            yield bound_address
         finally:
             loop.call_soon_threadsafe(task.cancel)
             thread.join()
             loop.close()
 
 
-def _run(task: asyncio.Task[None]) -> None:
+def _run_loop(task: asyncio.Task[None]) -> None:
+    """Run the server's event loop until ``task`` is cancelled, and then end its worker threads."""
     loop = task.get_loop()
     with suppress(asyncio.CancelledError):
         loop.run_until_complete(task)

@@ -1,7 +1,16 @@
-"""Getting blocks of shared state from several donors at once.
+"""The receiver's side of a state transfer: fetches blocks of tensors from several donors at once.
 
-Every donor has a connection and a thread, which waits in the kernel.  A block is checked against
-its digest when it has come; what a donor does not send, or sends wrong, is asked for elsewhere.
+A *donor* is a peer whose :mod:`.state_server` offers the state.  :mod:`.state_snapshot` defines
+blocks and content.  A transfer has three steps:
+
+1. :meth:`Fetcher.look` gets each donor's content, which has the digest of every block.
+2. ``agree`` (:mod:`.protocol.shared_state`) elects one content, and makes a :class:`Plan` that
+   spreads the blocks which the receiver lacks over the donors that have them.
+3. :meth:`Fetcher.blocks` fetches them, with a connection and a blocking thread for each donor.
+
+Each block is checked against its digest on arrival.  If a donor dies or sends wrong bytes, the
+blocks concerned are requested from other donors.  The transfer fails only when no donor is left
+for some block.
 """
 
 from __future__ import annotations
@@ -31,13 +40,21 @@ from ftrain.comms.fleet.state_snapshot import CONTENT_BYTES_MAX, Landing, Snapsh
 from ftrain.comms.transport.channel_blocking import BlockingChannel
 from ftrain.comms.transport.tls import KEY_BYTES_MAX
 
-_DONORS_MAX = 16  # at a time
-_BLOCKS_PER_CONNECTION = KEY_BYTES_MAX // BLOCK_BYTES // 2  # then the next one brings new keys
+_DONORS_MAX = 16  # that are fetched from at the same time
+# TLS keys may protect only a limited amount of data, so a long transfer reconnects for new ones.
+_BLOCKS_PER_CONNECTION = KEY_BYTES_MAX // BLOCK_BYTES // 2
 
 
 @dataclass(frozen=True, slots=True)
 class Donor:
-    """Where somebody's state is to be had, and under which name."""
+    """A peer from which blocks can be fetched.
+
+    Attributes:
+        member: the number by which the :class:`Plan` refers to it.
+        peer: the peer number that its handshake has to show.
+        address: the address of its state server.
+        name: the name under which it offers the state.
+    """
 
     member: int
     peer: int
@@ -47,7 +64,17 @@ class Donor:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a peer has under a name: nothing if there is no ``digest``."""
+    """A peer's answer when it is asked what it offers under a name.
+
+    Attributes:
+        peer, address: the peer's number, and the address of its state server.
+        revision: the revision of the offered state.
+        content: the state's tensors and block digests.
+        small: the state other than tensors, encoded.
+        digest: the hash of the encoded ``content`` and ``small``; empty if the peer offers nothing.
+        new: the peer offers nothing because it has just joined too.  ``revision`` is then that of
+            the state with which it came.
+    """
 
     peer: int
     address: str
@@ -55,23 +82,28 @@ class Found:
     content: Content = ()
     small: bytes = b""
     digest: bytes = b""
-    new: bool = False  # it has nothing because it came itself, with this revision
+    new: bool = False
 
 
 class Fetcher:
-    """One peer's fetching, and what there is to tell about it.
+    """Fetches state for one peer, and keeps the statistics of one transfer over all its attempts.
 
-    ``received``: bytes of tensors that came, right or wrong, from each member.  ``faults``: a
-    message for everything that had to be got elsewhere.
+    ``synchronise`` and ``fetch`` use one, and so does a replica group that joins a fleet.  Its
+    methods block.  ``patience_s`` is the timeout for a donor that sends nothing.
+
+    Attributes:
+        received: the tensor bytes that came from each donor's ``member``, including corrupt ones.
+        faults: a message for each error after which another donor had to be tried.
     """
 
     def __init__(self, access: Access, patience_s: float) -> None:
         self._access = access
         self._timeout_s = patience_s
-        self._lock = threading.Lock()  # of what follows
+
+        self._lock = threading.Lock()  # guards the following fields against the donors' threads
         self.received: dict[int, int] = {}
         self.faults: list[str] = []
-        self._lost: set[int] = set()  # members whose connection ended, in this attempt
+        self._failed_donors: set[int] = set()  # not to be asked again in this call of blocks()
 
     def tell(self, fault: str) -> None:
         """Record an error from which the transfer may recover."""
@@ -79,21 +111,25 @@ class Fetcher:
             self.faults.append(fault)
 
     def content(self, address: str, name: str) -> Found:
-        """What is offered under a name; raises PeerLostError if nothing is, and as :meth:`look`."""
-        found = self.look(address, name)
-        if not found.digest:
+        """Like :meth:`look`, but raise PeerLostError if the peer offers nothing under ``name``."""
+        offered = self.look(address, name)
+        if not offered.digest:
             raise PeerLostError(f"{address} does not offer that state any more")
-        return found
+        return offered
 
     def look(self, address: str, name: str) -> Found:
-        """What a peer has under a name; raises what connecting raises, RemoteProtocolError."""
+        """Ask the state server at ``address`` what it offers under ``name``; thread-safe.
+
+        Raises the errors of :meth:`Access.connect`, and RemoteProtocolError for an invalid answer.
+        """
         with self._access.connect(address, self._timeout_s) as channel:
-            answer = _ask(channel, StateAsk(name))
+            answer = _request(channel, StateAsk(name))
             peer = channel.peer.node
             if not answer.found:
                 return Found(peer, address, answer.revision, new=answer.new)
             if not 0 < answer.nbytes <= CONTENT_BYTES_MAX:
                 raise RemoteProtocolError(f"{channel.peer} offers a list of {answer.nbytes} bytes")
+
             encoded = bytearray(answer.nbytes)
             channel.receive_into(encoded)
             message = wire.decode(memoryview(encoded))
@@ -103,101 +139,130 @@ class Fetcher:
             return Found(peer, address, answer.revision, message.content, message.small, digest)
 
     def everything(self, found: Sequence[Found], name: str, snapshot: Snapshot) -> Plan:
-        """Make ``snapshot``'s tensors, in place, what others have under a name: the newest
-        revision, the most popular content of it, from all of them at once that have it.
+        """Elect one of the offered states, fetch it in place, and return the plan that was used.
 
-        Raises StateError for contents that do not go together, PeerLostError when not all is to be
-        had: then there is anything in the tensors.
+        The most common content of the newest revision is elected.  This is not a collective, so the
+        plan refers to donors by their peer numbers.
+
+        Args:
+            found: the results of :meth:`look` for the peers that offer a state under ``name``.
+            snapshot: this peer's tensors.  Only their blocks that differ are fetched.
+
+        Raises:
+            StateError: the offered tensors are incompatible with each other or with this peer's.
+            PeerLostError: a block can't be fetched.  The tensors are then undefined.
+            CorruptionError: a tensor does not hold what was written to it.
         """
-        me = self._access.identity.node
-        offers = [Offer(me, -1, Role.RECEIVE_ONLY, snapshot.content), *map(offer_of, found)]
-        plan = agree(offers)
-        donors = {one.peer: Donor(one.peer, one.peer, one.address, name) for one in found}
+        own_peer = self._access.identity.node
+        own_offer = Offer(own_peer, -1, Role.RECEIVE_ONLY, snapshot.content)
+        plan = agree([own_offer, *map(offer_of, found)])
+
+        donors = {
+            offered.peer: Donor(offered.peer, offered.peer, offered.address, name)
+            for offered in found
+        }
         landing = Landing(snapshot.memories, in_place=True)
-        self.blocks(plan, me, donors, landing)
-        landing.commit(plan, me)
+        self.blocks(plan, own_peer, donors, landing)
+        landing.commit(plan, own_peer)
         return plan
 
     def blocks(
         self, plan: Plan, member: int, donors: Mapping[int, Donor], landing: Landing
     ) -> None:
-        """Get everything that ``member`` lacks; raises PeerLostError if that is not to be had."""
-        self._lost.clear()
-        wanted = {
-            donor: [block for block in blocks if not landing.has(block, plan.digest(block))]
-            for donor, blocks in plan.fetches.get(member, {}).items()
-        }
-        tried: dict[BlockId, set[int]] = defaultdict(set)
-        while wanted := {donor: blocks for donor, blocks in wanted.items() if blocks}:
-            with ThreadPoolExecutor(min(len(wanted), _DONORS_MAX), "ftrain-fetch") as pool:
-                parts = pool.map(
-                    lambda part: self._from(donors[part[0]], part[1], plan, landing),
-                    wanted.items(),
-                )
-                left = list(zip(wanted, parts, strict=True))
-            for donor, blocks in left:
+        """Fetch into ``landing`` all blocks that ``plan`` lists for ``member``, which is this peer.
+
+        The caller commits the landing.  Raises PeerLostError if no donor can supply some block.
+        """
+        self._failed_donors.clear()
+        requests: dict[int, list[BlockId]] = {}  # donor -> the blocks to ask it for
+        for donor, planned in plan.fetches.get(member, {}).items():
+            needed = [block for block in planned if not landing.has(block, plan.digest(block))]
+            if needed:
+                requests[donor] = needed
+
+        def fetch_from(donor: int, blocks: list[BlockId]) -> list[BlockId]:
+            return self._fetch_from(donors[donor], blocks, plan, landing)
+
+        # Each pass asks its donors in parallel, and gives what they failed to send to other donors.
+        tried: dict[BlockId, set[int]] = defaultdict(set)  # block -> the donors that failed at it
+        while requests:
+            with ThreadPoolExecutor(min(len(requests), _DONORS_MAX), "ftrain-fetch") as pool:
+                missing_by_donor = list(pool.map(fetch_from, requests, requests.values()))
+
+            missing: list[BlockId] = []
+            for donor, blocks in zip(requests, missing_by_donor, strict=True):
+                missing += blocks
                 for block in blocks:
                     tried[block].add(donor)
-            wanted = self._elsewhere(plan, [b for _, blocks in left for b in blocks], tried)
+            requests = self._reassign(plan, missing, tried)
 
-    def _elsewhere(
+    def _reassign(
         self, plan: Plan, blocks: Iterable[BlockId], tried: Mapping[BlockId, set[int]]
     ) -> dict[int, list[BlockId]]:
-        wanted: dict[int, list[BlockId]] = {}
+        """Give each block to the least loaded donor that is left for it, or raise PeerLostError."""
+        requests: dict[int, list[BlockId]] = {}
         for block in blocks:
-            out = tried[block] | self._lost
-            donors = [member for member in plan.holders(block) if member not in out]
-            if not donors:
-                key = repr(plan.content[block[0]].key)
-                own = [fault for fault in self.faults if fault.endswith(f" {key}")]
-                why = (own or self.faults)[-1]
+            excluded = tried[block] | self._failed_donors
+            candidates = [member for member in plan.holders(block) if member not in excluded]
+            if not candidates:
+                # The reason is the last fault that names this tensor, or else the last of all.
+                tensor_index, _ = block
+                key = repr(plan.content[tensor_index].key)
+                tensor_faults = [fault for fault in self.faults if fault.endswith(f" {key}")]
+                why = (tensor_faults or self.faults)[-1]
                 raise PeerLostError(f"a part of tensor {key} is not to be had any more: {why}")
-            donor = min(donors, key=lambda member: len(wanted.get(member, ())))
-            wanted.setdefault(donor, []).append(block)
-        return wanted
 
-    def _from(
+            donor = min(candidates, key=lambda member: len(requests.get(member, ())))
+            requests.setdefault(donor, []).append(block)
+        return requests
+
+    def _fetch_from(
         self, donor: Donor, blocks: list[BlockId], plan: Plan, landing: Landing
     ) -> list[BlockId]:
-        """Fetch blocks from one donor; returns those that are missing or corrupt."""
-        missing = dict.fromkeys(blocks)
+        """Fetch blocks from one donor, in its thread; return those that are missing or corrupt."""
+        missing = dict.fromkeys(blocks)  # an ordered set
         try:
             for start in range(0, len(blocks), _BLOCKS_PER_CONNECTION):
-                part = tuple(blocks[start : start + _BLOCKS_PER_CONNECTION])
+                batch = tuple(blocks[start : start + _BLOCKS_PER_CONNECTION])
                 with self._access.connect(donor.address, self._timeout_s) as channel:
                     if channel.peer.node != donor.peer:
                         raise PeerLostError(f"{channel.peer} answers in its place")
-                    if not _ask(channel, StateAsk(donor.name, part)).found:
+                    if not _request(channel, StateAsk(donor.name, batch)).found:
                         raise PeerLostError("it does not offer that state any more")
-                    for block in part:
+
+                    for block in batch:
                         try:
-                            self._receive(channel, donor, block, plan, landing)
+                            self._receive_block(channel, donor, block, plan, landing)
                             del missing[block]
-                        except CorruptionError as error:
+                        except CorruptionError as error:  # its other blocks may still be right
                             self.tell(str(error))
         except (FtrainError, OSError) as error:
             with self._lock:
-                self._lost.add(donor.member)
+                self._failed_donors.add(donor.member)
             self.tell(f"member {donor.member} sent {len(missing)} blocks less than asked: {error}")
         return list(missing)
 
-    def _receive(
+    def _receive_block(
         self, channel: BlockingChannel, donor: Donor, block: BlockId, plan: Plan, landing: Landing
     ) -> None:
-        room = landing.room(plan, block)
-        channel.receive_into(room)
+        """Receive the next block into ``landing``; CorruptionError if its digest is wrong."""
+        buffer = landing.room(plan, block)
+        channel.receive_into(buffer)
         with self._lock:
-            count = self.received.get(donor.member, 0)
-            self.received[donor.member] = count + room.nbytes
-        digest = plan.digest(block)
-        if xxhash.xxh3_128_digest(room) != digest:
-            key = plan.content[block[0]].key
+            received_bytes = self.received.get(donor.member, 0)
+            self.received[donor.member] = received_bytes + buffer.nbytes
+
+        expected_digest = plan.digest(block)
+        if xxhash.xxh3_128_digest(buffer) != expected_digest:
+            tensor_index, _ = block
+            key = plan.content[tensor_index].key
             raise CorruptionError(f"member {donor.member} sent wrong bytes of tensor {key!r}")
-        landing.arrived(plan, block, room)
+        landing.arrived(plan, block, buffer)
 
 
-def _ask(channel: BlockingChannel, ask: StateAsk) -> StateAnswer:
-    channel.send(ask)
+def _request(channel: BlockingChannel, request: StateAsk) -> StateAnswer:
+    """Send a request and return its answer.  The caller receives the data that follows."""
+    channel.send(request)
     answer = channel.receive()
     if not isinstance(answer, StateAnswer):
         raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
@@ -205,5 +270,5 @@ def _ask(channel: BlockingChannel, ask: StateAsk) -> StateAnswer:
 
 
 def offer_of(found: Found) -> Offer:
-    """What a donor brings to an election."""
+    """Turn what a donor offers into its vote in the election of the state to fetch."""
     return Offer(found.peer, found.revision, Role.ENFORCE_POPULAR, found.content)

@@ -1,7 +1,12 @@
-"""Where a peer's shared state is to be had: snapshots under names, for whoever knows the secret.
+"""A donor's side of a state transfer: serves named snapshots to peers that know the secret.
 
-Every connection has a thread, which sends blocking: the memory of the tensors goes to the kernel
-uncopied, and the interpreter lock is released meanwhile.
+A client (:mod:`.state_fetch`) sends a :class:`StateAsk`, and gets a :class:`StateAnswer`:
+
+- If it asks for no blocks, the snapshot's content follows: the list of tensors and block digests.
+- Otherwise the bytes of the requested blocks follow, in the requested order.
+
+Each connection has a thread that uses blocking sends.  So a CPU tensor's memory is handed to the
+socket without a copy, and the GIL is released meanwhile.
 """
 
 from __future__ import annotations
@@ -18,18 +23,24 @@ from ftrain.comms.fleet.state_snapshot import Snapshot
 from ftrain.comms.transport.channel_blocking import BlockingChannel
 
 Find = Callable[[str], Snapshot | StateAnswer | None]
-"""What there is under a name; else what to say instead, if there is more to say than that."""
+"""Looks up a snapshot by name.
+
+If there is none, it returns None for a plain "not found", or the answer to send instead.
+"""
 
 
 class StateServer:
-    """Serves snapshots until it is closed; closes itself as a context manager.
+    """Serves snapshots at ``address`` until it is closed, which a ``with`` block also does.
 
-    Many threads call ``find``.  ``patience_s`` is a connection's idle timeout.
+    Args:
+        access: this peer's credentials, and where to listen.
+        find: called for each request, from many threads at once.
+        patience_s: a connection's idle timeout.
     """
 
     def __init__(self, access: Access, find: Find, patience_s: float) -> None:
         self._find = find
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # guards `_sent_bytes`
         self._sent_bytes = 0
         self._listener = PeerListener(access, self._serve, patience_s)
         self.address = self._listener.address
@@ -56,25 +67,31 @@ class StateServer:
         self.close()
 
     def _serve(self, channel: BlockingChannel) -> None:
+        """Answer one client's requests, until its channel raises because it is closed or idle."""
         while True:
             self._answer(channel)
 
     def _answer(self, channel: BlockingChannel) -> None:
-        ask = channel.receive()
-        if not isinstance(ask, StateAsk):
+        """Receive one request and answer it."""
+        request = channel.receive()
+        if not isinstance(request, StateAsk):
             raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
-        snapshot = self._find(ask.name)
-        if not isinstance(snapshot, Snapshot):
+
+        snapshot = self._find(request.name)
+        if not isinstance(snapshot, Snapshot):  # it is a ready-made answer, or None
             channel.send(snapshot or StateAnswer(found=False))
-        elif not snapshot.has(ask.blocks):
+        elif not snapshot.has(request.blocks):
             channel.send(StateAnswer(found=False))
-        elif not ask.blocks:
-            channel.send(StateAnswer(True, snapshot.revision, len(snapshot.encoded)))
+        elif not request.blocks:
+            nbytes = len(snapshot.encoded)
+            channel.send(StateAnswer(found=True, revision=snapshot.revision, nbytes=nbytes))
             channel.send_data(snapshot.encoded)
         else:
-            channel.send(StateAnswer(True, snapshot.revision))
-            for block in ask.blocks:
+            channel.send(StateAnswer(found=True, revision=snapshot.revision))
+            for block in request.blocks:
                 data = snapshot.read(block)
-                with self._lock:  # first: once it has arrived, the round may be over at any time
+                # Count before sending.  Once the last block has arrived, the transfer may end and
+                # the owner may read `sent_bytes`, before this thread runs again.
+                with self._lock:
                     self._sent_bytes += data.nbytes
                 channel.send_data(data)
