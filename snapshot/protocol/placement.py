@@ -1,9 +1,17 @@
-"""Which nodes protect each other, and where each chunk of a version's parity lies (RAIM, REFT).
+"""Decides which nodes protect each other, and where each chunk of a snapshot's parity lies.
 
-Every node cuts its own bytes into ``n - m`` chunks.  A stripe is made of one chunk each of
-``n - m`` nodes of a group of ``n``, and of ``m`` chunks of parity on the other ``m``; there are
-``n`` stripes, whose parity lies on different nodes in turn.  So whichever ``m`` nodes are lost, a
-stripe has lost ``m`` chunks, and every node sends, receives and keeps as much as the others.
+The layout is like that of RAID 5, and follows REFT's RAIM.  In a *group* of ``n`` nodes that
+tolerates ``m`` losses, every node cuts its own bytes into ``n - m`` *chunks*.  A *stripe* has one
+chunk from each of ``n - m`` nodes, and ``m`` chunks of parity, its *rows*, on the other nodes.
+There are ``n`` stripes, and the parity rotates over the nodes.  With ``n = 3`` and ``m = 1``::
+
+                node A     node B     node C
+    stripe 0    parity     chunk 0    chunk 0
+    stripe 1    chunk 0    parity     chunk 1
+    stripe 2    chunk 1    chunk 1    parity
+
+So whichever ``m`` nodes are lost, each stripe has lost only ``m`` chunks, and can be decoded.
+Every node sends, receives and stores as much as any other.
 """
 
 from __future__ import annotations
@@ -20,7 +28,7 @@ from ftrain.comms.errors import StateError
 class ParityGroup:
     """Nodes that protect each other: any ``parity`` of them may be lost at once.
 
-    ``parity`` 0: they do not, there are too few of them.
+    With ``parity`` 0 there is no protection, as in a group of one node.
     """
 
     nodes: tuple[int, ...]
@@ -28,28 +36,30 @@ class ParityGroup:
 
     @property
     def data(self) -> int:
-        """Chunks of data in a stripe, and chunks that a node's bytes are cut into."""
+        """The number of data chunks in a stripe, which is also the number of chunks per node."""
         return len(self.nodes) - self.parity
 
     def holders(self, stripe: int) -> tuple[int, ...]:
-        """The nodes that keep the parity of a stripe, first row first."""
+        """Return the nodes that store the parity of a stripe, in the order of its rows."""
         count = len(self.nodes)
         return tuple(self.nodes[(stripe + row) % count] for row in range(self.parity))
 
     def contributors(self, stripe: int) -> tuple[int, ...]:
-        """The nodes whose data are in a stripe, in the order of its chunks."""
+        """Return the nodes whose data are in a stripe, in the order of its chunks."""
         holders = self.holders(stripe)
         return tuple(node for node in self.nodes if node not in holders)
 
     def stripes_of(self, node: int) -> tuple[int, ...]:
-        """The stripes that a node's chunks are in, one each, in order."""
+        """Return the stripe of each of a node's chunks, in the order of the chunks."""
         return _stripes_of(self, node)
 
     def held_by(self, node: int) -> tuple[tuple[int, int], ...]:
-        """The parity that a node keeps: stripes and rows of them."""
+        """Return ``(stripe, row)`` for each chunk of parity that a node stores."""
         stripes = range(len(self.nodes))
-        held = [(stripe, self.holders(stripe)) for stripe in stripes]
-        return tuple((stripe, who.index(node)) for stripe, who in held if node in who)
+        all_holders = [(stripe, self.holders(stripe)) for stripe in stripes]
+        return tuple(
+            (stripe, holders.index(node)) for stripe, holders in all_holders if node in holders
+        )
 
 
 @lru_cache(1024)
@@ -58,26 +68,37 @@ def _stripes_of(group: ParityGroup, node: int) -> tuple[int, ...]:
 
 
 def groups_of(racks: Mapping[int, str], size: int, parity: int) -> tuple[ParityGroup, ...]:
-    """Groups of ``size`` nodes or somewhat more, spread over racks as evenly as possible.
+    """Divide the job's nodes into groups, each spread over the racks as evenly as possible.
 
-    ``racks`` names each node's rack ("": unknown).  A group is smaller only if the whole job is.
-    Each survives ``parity`` lost nodes; StateError if that leaves no room for data in ``size``.
+    Args:
+        racks: each node's rack; "" if it is unknown.
+        size: the nodes per group.  Leftover nodes make some groups larger, and a group is smaller
+            only if the whole job is.
+        parity: how many lost nodes a group survives.  A smaller group may get less.
+
+    Raises:
+        StateError: ``parity`` leaves no room for data in a group of ``size``.
     """
     if not 0 <= parity < size:
         raise StateError(
             f"a group of {size} nodes can't survive the loss of {parity}: make "
             "snapshot.group larger or snapshot.parity smaller"
         )
-    count = max(1, len(racks) // size)
-    # Nodes of one rack follow each other here, and go to different groups.
-    sizes = Counter(rack for rack in racks.values() if rack)
-    ordered = sorted(racks, key=lambda node: (-sizes[racks[node]], racks[node], node))
-    assigned = [tuple(sorted(ordered[number::count])) for number in range(count)]
+    group_count = max(1, len(racks) // size)
+
+    # Sort the nodes by rack, the largest first, and assign them to the groups in turn.  So the
+    # nodes of one rack go to different groups.
+    rack_sizes = Counter(rack for rack in racks.values() if rack)
+    ordered = sorted(racks, key=lambda node: (-rack_sizes[racks[node]], racks[node], node))
+    assigned = [tuple(sorted(ordered[number::group_count])) for number in range(group_count)]
     return tuple(ParityGroup(nodes, min(parity, len(nodes) - 1)) for nodes in assigned if nodes)
 
 
 def chunk_bytes(node_bytes: Sequence[int], data: int, alignment: int) -> int:
-    """How long the chunks of a group are, whose nodes have so many bytes; what is shorter counts
-    as followed by zeros."""
+    """Return the chunk size of a group whose nodes have ``node_bytes`` each.
+
+    It is the least multiple of ``alignment`` at which the largest node fits into ``data`` chunks.
+    Nodes with fewer bytes count as padded with zeros.
+    """
     largest = max(node_bytes, default=0)
     return -(-largest // (data * alignment)) * alignment

@@ -103,7 +103,7 @@ class KeepsItsOwnNewest(Keeping):
 class GivesUpWhatIsWhole(Keeping):
     """A round that begins takes the place of all before it, whether they are over or not."""
 
-    def _is_given_up(self, round_: RoundId, first: int, over: int) -> bool:
+    def _is_abandoned(self, round_: RoundId, first: int, over: int) -> bool:
         return True
 
 
@@ -119,8 +119,8 @@ class HeedsOldBeginnings(Keeping):
 
     def begin(self, number: int, version: VersionId, first: int, over: int) -> list[RoundId]:
         new = RoundId(self._epoch, number)
-        newer = [r for r in self.rounds if r > new and self._is_given_up(r, first, over)]
-        return [*super().begin(number, version, first, over), *self._give_up(newer)]
+        newer = [r for r in self.rounds if r > new and self._is_abandoned(r, first, over)]
+        return [*super().begin(number, version, first, over), *self._drop(newer)]
 
 
 class IsOverWhenDone(Protection):

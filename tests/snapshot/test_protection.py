@@ -178,22 +178,22 @@ def test_random_schedules(seeds) -> None:
 class SaysSoBeforeItIsTrue(Protection):
     """Says that its parity is there when it begins."""
 
-    def _begin(self, word: Protect) -> None:
-        super()._begin(word)
+    def _begin_round(self, word: Protect) -> None:
+        super()._begin_round(word)
         self.done(word.round)
 
 
 class FollowsOldMessages(Protection):
     """Takes up a round that is not newer than its own."""
 
-    def _follow(self, message: Protect) -> None:
+    def _on_protect(self, message: Protect) -> None:
         if not self.leads and message.round != self._round:
-            self._begin(message)
+            self._begin_round(message)
 
 
 class NeverRepeats(Protection):
     def tick(self) -> None:
-        self._commit.tick()
+        self._vote.tick()
 
 
 class RelaysNoUnable(Protection):
@@ -207,7 +207,7 @@ class RelaysNoUnable(Protection):
 class DoesNotHeed(Protection):
     """A leader that waits for who can't."""
 
-    def _heed(self, message: Unable) -> None:
+    def _on_unable(self, message: Unable) -> None:
         pass
 
 
