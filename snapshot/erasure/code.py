@@ -1,9 +1,11 @@
-"""The erasure code: which sums of the data are its parity, and which sums give back what is lost.
+"""The erasure code: the factors that turn data into parity, and those that recover lost chunks.
 
-Systematic Reed-Solomon over GF(2^8) with polynomial 0x11d, generator 2 and first root 1 (Reed and
-Solomon 1960; Plank 1997 on its use for storage).  Its parity of one is the plain exclusive or.  It
-is the code of the package ``reedsolo`` with its usual parameters, byte for byte, so that there is
-an independent implementation to compare with, and to decode with where nothing else is left.
+It is a systematic Reed-Solomon code over GF(2^8), with polynomial 0x11d, generator 2 and first root
+1 (Reed and Solomon 1960; Plank 1997 on its use for storage). With one parity chunk, it is a plain
+XOR. It matches the package ``reedsolo`` with its default parameters byte for byte. So there is an
+independent implementation to test against, and to decode with as a last resort.
+
+The bytes at the same offset of a stripe's chunks form one codeword.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from functools import cache
 from ftrain.comms.errors import StateError
 from ftrain.snapshot.erasure.field import Matrix, inverted, multiply, power_of_two, product
 
-CHUNKS_MAX = 255  # of a stripe: there are no more numbers to tell them by
+CHUNKS_MAX = 255  # in a stripe: each position needs its own nonzero element of GF(2^8)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +31,7 @@ class ErasureCode:
     parity: int
 
     def __post_init__(self) -> None:
-        """Check the numbers."""
+        """Raise StateError if no such code exists."""
         if self.data < 1 or self.parity < 0 or self.chunks > CHUNKS_MAX:
             raise StateError(
                 f"a stripe of {self.data} data and {self.parity} parity chunks is impossible: at "
@@ -38,20 +40,22 @@ class ErasureCode:
 
     @property
     def chunks(self) -> int:
-        """Chunks in a stripe."""
+        """The number of chunks in a stripe."""
         return self.data + self.parity
 
     @property
     def parity_rows(self) -> Matrix:
-        """For each parity chunk, the factor of each data chunk in it."""
+        """The encoding matrix: entry ``[i][j]`` is data chunk j's factor in parity chunk i."""
         return _parity_rows(self.data, self.parity)
 
     def recovery_rows(self, lost: Sequence[int], present: Collection[int]) -> Matrix:
-        """For each lost chunk the factor of each of the first ``data`` chunks in ``present``, in
-        rising order.
+        """Return the decoding matrix, with one row of factors for each chunk in ``lost``.
+
+        Decoding uses the ``data`` lowest-numbered chunks of ``present``. The columns correspond to
+        those chunks, in ascending order.
 
         Raises:
-            StateError: fewer than ``data`` chunks are present, or numbers are out of place.
+            StateError: fewer than ``data`` chunks are present, or a number is out of range.
         """
         used = sorted(present)[: self.data]
         numbers = {*lost, *present}
@@ -64,15 +68,25 @@ class ErasureCode:
 
 @cache
 def _parity_rows(data: int, parity: int) -> Matrix:
-    """The remainder of each data symbol's power of x by the generator polynomial."""
-    generator = [1]  # coefficients from the highest power down
+    """Return the encoding matrix.
+
+    A codeword's parity is the remainder of (the data polynomial times x^parity) divided by the
+    generator polynomial. That is linear in the data. So the column of a data chunk is the remainder
+    of the power of x at which that chunk stands.
+    """
+    # The generator is the product of (x - 2^i) for all i below `parity`. Polynomials are lists of
+    # coefficients, from the highest power down.
+    generator = [1]
     for root in map(power_of_two, range(parity)):
         shifted = [*generator, 0]
         for index, value in enumerate(generator):
             shifted[index + 1] ^= multiply(value, root)
         generator = shifted
+
+    # The last data chunk stands at x^parity, and each earlier chunk one power higher. Starting from
+    # x^(parity - 1), each iteration multiplies by x and reduces, so the columns come out last
+    # first.
     columns: list[list[int]] = []
-    # The last data symbol stands at x^parity, each other one a power above the next.
     remainder = [1] + [0] * (parity - 1)
     for _ in range(data if parity else 0):
         carry, *rest = [*remainder, 0]
@@ -83,6 +97,9 @@ def _parity_rows(data: int, parity: int) -> Matrix:
 
 @cache
 def _recovery_rows(data: int, parity: int, lost: tuple[int, ...], used: tuple[int, ...]) -> Matrix:
-    unit = tuple(tuple(int(i == j) for j in range(data)) for i in range(data))
-    rows = (*unit, *_parity_rows(data, parity))
+    """Return the matrix that computes the ``lost`` chunks from the ``used`` ones."""
+    # Row i of `rows` gives chunk i from the data. So the inverse of the used rows gives the data
+    # from the used chunks, and the lost rows then give the lost chunks from that.
+    identity = tuple(tuple(int(i == j) for j in range(data)) for i in range(data))
+    rows = (*identity, *_parity_rows(data, parity))
     return product([rows[number] for number in lost], inverted([rows[number] for number in used]))

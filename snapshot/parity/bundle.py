@@ -1,7 +1,9 @@
-"""All that a node holds of a version as one run of bytes, cut into the chunks of its stripes.
+"""Presents a node's snapshots of one step as a single byte sequence that is cut into chunks.
 
-The images of the node's ranks follow each other in rising order of ranks; they are whole pages.
-What a chunk lacks behind the last image counts as zeros and lies nowhere.
+The ranks' snapshots, each a whole number of pages, follow each other in rank order. Chunk *i* is
+the *i*-th ``chunk_bytes`` of that sequence, so it may span several ranks. All chunks of a parity
+group have the same size. Whatever a chunk lacks after the last snapshot counts as zeros, and takes
+no memory.
 """
 
 from __future__ import annotations
@@ -14,36 +16,44 @@ from ftrain.comms.errors import StateError
 
 
 class Bundle:
-    """One node's images of one version, by rank, read or written by position.
+    """A view of one node's snapshots, to be read or written by chunk and offset.
 
-    ``chunk_bytes`` is the chunk size of the group's stripes (``placement.chunk_bytes``).
+    Args:
+        images: the memory of each rank's snapshot, by rank.
+        chunk_bytes: the parity group's chunk size (see ``placement.chunk_bytes``).
     """
 
     def __init__(self, images: Mapping[int, memoryview], chunk_bytes: int) -> None:
         self._views = [images[rank] for rank in sorted(images)]
+        # The offset in the sequence at which each view ends.
         self._ends = list(accumulate(view.nbytes for view in self._views))
         self._chunk_bytes = chunk_bytes
 
     @property
     def nbytes(self) -> int:
-        """Size of all images."""
+        """The total size of the snapshots."""
         return self._ends[-1] if self._ends else 0
 
     def present(self, chunk: int) -> int:
-        """How many of a chunk's bytes lie somewhere; the rest are zeros."""
+        """Return how many bytes of a chunk the snapshots fill. The rest counts as zeros."""
         return min(max(self.nbytes - chunk * self._chunk_bytes, 0), self._chunk_bytes)
 
     def pieces(self, chunk: int, start: int, stop: int) -> Iterator[memoryview]:
-        """Views of a chunk's bytes ``[start, stop)``, in order; StateError past :meth:`present`."""
+        """Yield views of a chunk's bytes ``[start, stop)``, one for each snapshot that they touch.
+
+        Raises StateError if the range extends past :meth:`present`.
+        """
         if not 0 <= start <= stop <= self.present(chunk):
             raise StateError(
                 f"chunk {chunk} has {self.present(chunk)} bytes, not those from {start} to {stop}"
             )
-        at, end = chunk * self._chunk_bytes + start, chunk * self._chunk_bytes + stop
-        number = bisect_right(self._ends, at)
-        while at < end:
-            begins = self._ends[number] - self._views[number].nbytes
-            piece = self._views[number][at - begins : end - begins]
+
+        offset = chunk * self._chunk_bytes + start
+        end = chunk * self._chunk_bytes + stop
+        index = bisect_right(self._ends, offset)
+        while offset < end:
+            view_start = self._ends[index] - self._views[index].nbytes
+            piece = self._views[index][offset - view_start : end - view_start]
             yield piece
-            at += piece.nbytes
-            number += 1
+            offset += piece.nbytes
+            index += 1

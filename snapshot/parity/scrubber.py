@@ -1,8 +1,13 @@
-"""Checks protected snapshots in the background, and repairs the damage that it finds.
+"""Checks the protected snapshot and its parity in the background, and repairs damage.
 
-What is wanted of the newest round of parity is compared with its digests now and then: this node's
-images and its parity.  A damaged range is made anew from what the others hold, so that damage in
-one place is gone before there is damage in another.
+Parity can replace only so many parts of a stripe, and a damaged part counts against that like a
+lost node. A *scrub* therefore repairs damage before a second fault hits the same stripe:
+
+1. Compare this node's newest parity, and the snapshots that it protects, with their digests.
+2. Have the other nodes decode each damaged range from their parts, and write it back in place.
+3. Compare everything again, and tell the user the result.
+
+A newer round may replace the parity at any time. The scrub then ends without a result.
 """
 
 from __future__ import annotations
@@ -30,16 +35,23 @@ from ftrain.snapshot.protocol.budget import scrub_interval_s
 from ftrain.snapshot.protocol.messages import StripeRange
 from ftrain.snapshot.source import Source
 
-_REPAIR_BYTES = 16 << 20
+_REPAIR_BYTES = 16 << 20  # how much is fetched and written back at a time
 _T = TypeVar("_T")
 
 
 class Scrubber:
-    """Scrubs this node's images (in ``chunks``) and parity every ``every_s``; 0: never.
+    """Scrubs this node's snapshots and parity at intervals.
 
-    It does so less often once it is told of a low failure rate.
-    ``address_of`` says where another node's manager listens.  ``on_mended`` and ``on_trouble``
-    get messages for the user about damage that was repaired, and damage that remains.
+    The snapshot manager owns one instance. Its methods and callbacks run in the manager's event
+    loop, and hashing and fetching run in threads.
+
+    Args:
+        slots: the node's parity.
+        chunks: gives access to the node's snapshots.
+        every_s: the shortest interval; 0 turns scrubbing off. :meth:`assume` may lengthen it.
+        address_of: returns the address of a node's snapshot manager.
+        on_mended: called with a message for the user about damage that was repaired.
+        on_trouble: called with a warning about damage that remains.
     """
 
     def __init__(
@@ -57,23 +69,28 @@ class Scrubber:
         self._slots = slots
         self._chunks = chunks
         self._connections = Connections(chunks.network or Network(identity, secret), address_of)
-        self._identity, self._secret = identity, secret
+        self._identity = identity
+        self._secret = secret
         self._every_s = every_s
-        self._node_mtbf_s = 0.0
+        self._node_mtbf_s = 0.0  # the mean time between node losses; 0 if it is unknown
         self._on_repaired = on_mended
         self._on_trouble = on_trouble
-        self._told = ""
+        self._last_warning = ""
         self._thread = ThreadPoolExecutor(1, "ftrain-scrub", run_in_background)
         self._task: asyncio.Task[None] | None = None
         if every_s > 0:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def assume(self, mtbf: Mtbf) -> None:
-        """Follow this failure rate, also in the interval that has begun."""
+        """Adapt the interval to this failure rate: the rarer node losses are, the longer it is.
+
+        The manager calls this when the agent sends a new estimate. It also applies to the interval
+        that has already begun.
+        """
         self._node_mtbf_s = mtbf.node_s
 
     def close(self) -> None:
-        """Stop."""
+        """Stop scrubbing, and cancel a repair that is under way."""
         if self._task is not None:
             self._task.cancel()
         self._connections.cancel()
@@ -81,53 +98,66 @@ class Scrubber:
 
     async def _run(self) -> None:
         while True:
+            # The wait is divided into short sleeps, because `assume` may change its length.
             waited_s = 0.0
             while waited_s < scrub_interval_s(self._every_s, self._node_mtbf_s):
                 await asyncio.sleep(self._every_s)
                 waited_s += self._every_s
+
             try:
-                await self._look()
-            except Exception as error:  # a bug as well: the next look may find none
+                await self._scrub()
+            except Exception as error:  # Even a bug must not end the later scrubs.
                 why = str(error) if isinstance(error, FtrainError | OSError) else repr(error)
-                if why != self._told:  # it is found again every time
-                    self._told = why
+                if why != self._last_warning:  # every scrub finds the same damage again
+                    self._last_warning = why
                     self._on_trouble(
                         f"a protected snapshot is damaged and can't be repaired: {why}"
                     )
 
-    async def _look(self) -> None:
+    async def _scrub(self) -> None:
+        """Check and repair the newest round. Raise an FtrainError if damage remains."""
         held = self._slots.held()
         if not held:
             return
-        reader, version = self._slots.reader(held[-1].round), held[-1].version
+        reader = self._slots.reader(held[-1].round)
+        version = held[-1].version
+
         try:
             with self._chunks.pinned(version) as images:
                 scan = partial(find_damage, reader, images, self._chunks.lanes)
-                damage = await self._do(scan)
-                self._slots.reusable.recheck()  # in other slots too, and if this round ends first
+                damage = await self._in_thread(scan)
+                # The scan has not covered the other slots, and this round may be dropped before it
+                # is repaired. So later rounds must hash the blocks that they reuse.
+                self._slots.reusable.recheck()
                 if not damage or not self._is_current(reader):
                     return
-                for found in damage:
-                    await self._repair(reader, found.within)
-                left = await self._do(scan)
+                for finding in damage:
+                    await self._repair(reader, finding.within)
+                remaining = await self._in_thread(scan)
         except StateError:
+            # If the round was dropped meanwhile, missing parts are to be expected.
             if self._is_current(reader):
                 raise
             return
+
         if not self._is_current(reader):
             return
-        if left:
-            raise CorruptionError("; ".join(describe(left)))
+        if remaining:
+            raise CorruptionError("; ".join(describe(remaining)))
         others = ", ".join(str(n) for n in reader.record.group.nodes if n != reader.record.holder)
         self._on_repaired(
             f"{' and '.join(describe(damage))}; repaired from what nodes {others} hold"
         )
 
     async def _repair(self, reader: ParityReader, damaged: StripeRange) -> None:
-        """The bytes are written by the event loop, which also gives the slots to other rounds."""
+        """Overwrite a damaged range with what the other nodes decode."""
         for start in range(damaged.start, damaged.stop, _REPAIR_BYTES):
             within = StripeRange(damaged.stripe, start, min(start + _REPAIR_BYTES, damaged.stop))
-            data = await self._do(partial(_recompute, self._connections, reader.record, within))
+            recompute = partial(_recompute, self._connections, reader.record, within)
+            data = await self._in_thread(recompute)
+
+            # The event loop does the writing, because it also gives the slots to other rounds. So
+            # the slot can't change hands between this check and the write.
             if not self._is_current(reader):
                 raise StateError("the round is over")
             with self._chunks.part(reader.record, within.stripe) as (bundle, chunk):
@@ -136,6 +166,7 @@ class Scrubber:
                     data = data[len(piece) :]
 
     def _is_current(self, reader: ParityReader) -> bool:
+        """Return whether the slot that ``reader`` reads still belongs to the same round."""
         record = reader.record
         try:
             return self._slots.reader(RoundId(record.epoch, record.round)) is reader
@@ -143,26 +174,34 @@ class Scrubber:
             return False
 
     def source(self, node: int) -> Source:
-        """A connection to another node's manager; for programs written against a release."""
+        """Return a connection to a node's manager. Only code for earlier releases calls this."""
         return Source(node, self._connections.address_of(node), self._identity, self._secret)
 
-    async def _do(self, work: Callable[[], _T]) -> _T:
+    async def _in_thread(self, work: Callable[[], _T]) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
 def _recompute(connections: Connections, record: ParityRecord, within: StripeRange) -> memoryview:
-    """A range of this node's data or parity, from verified inputs on the other nodes."""
-    group, stripe = record.group, within.stripe
+    """Return a range of this node's part of a stripe, computed from the other nodes' parts.
+
+    Those nodes verify their inputs first. Raises StateError if too few are undamaged.
+    """
+    group = record.group
+    stripe = within.stripe
     others = set(group.nodes) - {record.holder}
     damaged = damaged_inputs(connections, record, within, others)
+
     if record.holder in group.holders(stripe):
+        # This node's part is parity, so it is encoded again from all the data.
         parts = parity_parts(record, stripe, group.holders(stripe).index(record.holder))
         for part in parts:
             if part.node in damaged:
                 raise StateError(f"node {part.node}'s snapshots are damaged as well")
     else:
+        # This node's part is data, so it is decoded as if the node were lost.
         chunk = group.stripes_of(record.holder).index(stripe)
         parts = lost_parts(record, record.holder, chunk, others.difference(damaged))
+
     data = page_buffer(within.stop - within.start)
     fetch_sum(connections, record, within, parts, parts[0].node, data)
     return data

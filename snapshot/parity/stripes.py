@@ -1,8 +1,11 @@
-"""Sums over the chunks of a stripe, block by block, wherever the chunks come from.
+"""Computes weighted sums of a stripe's chunks in GF(2^8), wherever the chunks come from.
 
-Encoding and rebuilding are the same work: a chunk of parity is a sum of chunks of data, a lost
-chunk is a sum of what is left of its stripe.  What is added up passes through a block that fits a
-core's cache, so that each byte is read from memory once.
+Encoding and rebuilding are the same computation with different factors. A parity chunk is a sum of
+the stripe's data chunks (:func:`parity_parts`). A lost data chunk is a sum of the chunks that
+survive (:func:`lost_parts`). :class:`Summer` computes either sum one block at a time. The inputs
+pass through scratch blocks that fit into the CPU's cache, so each byte is read from memory once.
+
+A node's *part* of a stripe is the one chunk that it holds of it, which is either data or parity.
 """
 
 from __future__ import annotations
@@ -19,16 +22,17 @@ from ftrain.snapshot.erasure.engines import Engine
 from ftrain.snapshot.parity.bundle import Bundle
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord
 
-_AT_ONCE = 8  # sources of a sum that are in memory at the same time
+_BATCH_TERMS = 8  # how many terms of a sum are read into scratch blocks at the same time
 
 
 class _Scratch(threading.local):
-    """A thread's scratch blocks.  They outlive a round: new memory costs page faults."""
+    """Each thread's scratch blocks. They outlive a round, because new memory costs page faults."""
 
     def __init__(self) -> None:
         self.blocks: list[memoryview] = []
 
     def block(self, number: int, nbytes: int) -> memoryview:
+        """Return the first ``nbytes`` of block ``number``, which is allocated on first use."""
         while len(self.blocks) <= number:
             self.blocks.append(memoryview(b""))
         if len(self.blocks[number]) < nbytes:
@@ -40,17 +44,22 @@ _scratch = _Scratch()
 
 
 class Chunk(Protocol):
-    """One chunk of a stripe, read once and in order; zeros follow its bytes."""
+    """A local or remote chunk of a stripe, as a stream that is read once and in order."""
 
+    # The offset in the chunk at which the stream ends, even if it does not start at offset 0. The
+    # rest of the chunk counts as zeros, and must not be read.
     nbytes: int
 
     def read_into(self, buffer: memoryview) -> None:
-        """The next bytes, as many as the buffer has. PeerLostError, CorruptionError, StateError."""
+        """Fill ``buffer`` with the next bytes.
+
+        Raises PeerLostError, CorruptionError or StateError if they can't be supplied.
+        """
 
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """What a chunk contributes to a sum."""
+    """One term of a sum: an open chunk, times a factor in GF(2^8)."""
 
     factor: int
     chunk: Chunk
@@ -58,44 +67,59 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A chunk by the place where it is: data of ``node``, or (``row`` >= 0) parity held by it."""
+    """A term whose chunk is not open yet: ``factor`` times ``node``'s part of ``stripe``."""
 
     factor: int
     node: int
     stripe: int
-    row: int = -1
+    row: int = -1  # which of the stripe's parity chunks it is; -1 for a data chunk
 
 
 def parity_parts(record: ParityRecord, stripe: int, row: int) -> list[Part]:
-    """What a chunk of parity is the sum of."""
+    """Return the parts whose sum is parity chunk ``row`` of ``stripe``."""
     factors = record.erasure_code.parity_rows[row]
     nodes = record.group.contributors(stripe)
-    return [Part(f, node, stripe) for f, node in zip(factors, nodes, strict=True)]
+    return [Part(factor, node, stripe) for factor, node in zip(factors, nodes, strict=True)]
 
 
 def lost_parts(record: ParityRecord, node: int, chunk: int, there: Collection[int]) -> list[Part]:
-    """The parts whose sum is a lost node's ``chunk``.
+    """Return the parts whose sum is data chunk number ``chunk`` of the lost ``node``.
 
-    The nodes ``there`` still have their data or parity of its stripe; StateError if too few do.
+    ``there`` lists the nodes whose part of that chunk's stripe is usable. If there are more than
+    necessary, data chunks are preferred to parity. Raises StateError if there are too few.
     """
-    group, code = record.group, record.erasure_code
+    group = record.group
+    code = record.erasure_code
     stripe = group.stripes_of(node)[chunk]
-    contributors, holders = group.contributors(stripe), group.holders(stripe)
+    contributors = group.contributors(stripe)
+    holders = group.holders(stripe)
+
+    # The code knows a stripe's chunks by position: first the data, then the parity.
     members = (*contributors, *holders)
-    present = [number for number, member in enumerate(members) if member in there]
+    present = [position for position, member in enumerate(members) if member in there]
     factors = code.recovery_rows([contributors.index(node)], present)[0]
-    return [
-        Part(factor, members[number], stripe, number - code.data if number >= code.data else -1)
-        for factor, number in zip(factors, sorted(present)[: code.data], strict=True)
-    ]
+
+    parts = []
+    for factor, position in zip(factors, sorted(present)[: code.data], strict=True):
+        row = position - code.data if position >= code.data else -1
+        parts.append(Part(factor, members[position], stripe, row))
+    return parts
 
 
 class Summer:
-    """Adds up chunks; several threads may use one."""
+    """Adds up terms, block by block. Several threads may share an instance.
+
+    Its methods raise whatever the terms' chunks raise.
+
+    Args:
+        engine: does the arithmetic.
+        before: called before each read, with the number of bytes. It may sleep to limit the rate,
+            or raise to cancel the sum.
+    """
 
     def __init__(self, engine: Engine, before: Callable[[int], None] = lambda nbytes: None) -> None:
         self._engine = engine
-        self._before = before
+        self._before_read = before
 
     def fill(
         self,
@@ -103,83 +127,87 @@ class Summer:
         terms: Sequence[Term],
         done: Callable[[int], None] = lambda block: None,
     ) -> None:
-        """``target`` becomes the sum of ``terms``; ``done`` is called after each block of it.
-
-        ``before`` of the constructor is called with the number of bytes that are read next, and
-        may wait or raise.  Raises as the chunks do.
-        """
+        """Fill ``target`` with the sum of ``terms``, and call ``done`` with each block's number."""
         for block, start in enumerate(range(0, len(target), BLOCK_BYTES)):
             self.fill_next(target[start : start + BLOCK_BYTES], start, terms)
             done(block)
 
     def fill_next(self, block: memoryview, start: int, terms: Sequence[Term]) -> None:
-        """Fill ``block`` with the sum of ``terms``, from byte ``start`` of their chunks."""
-        there = [term for term in terms if term.chunk.nbytes > start]
-        if not there:
+        """Fill ``block`` with the sum of the next bytes of ``terms``.
+
+        ``start`` is the offset in the chunks up to which they have been read. ``block`` has at most
+        ``BLOCK_BYTES``.
+        """
+        # A chunk that has ended contributes only zeros.
+        remaining = [term for term in terms if term.chunk.nbytes > start]
+        if not remaining:
             block[:] = bytes(len(block))
             return
-        if len(there) == 1 and there[0].factor == 1:  # that is the sum
-            self._read(there[0], start, block)
+        if len(remaining) == 1 and remaining[0].factor == 1:  # the sum is a plain copy
+            self._read(remaining[0], start, block)
             return
-        for first in range(0, len(there), _AT_ONCE):
-            terms_now = there[first : first + _AT_ONCE]
-            sources = [_scratch.block(n, len(block)) for n in range(len(terms_now))]
-            for term, source in zip(terms_now, sources, strict=True):
+
+        # The first batch overwrites the block in a single pass, and later batches add to it.
+        for batch_start in range(0, len(remaining), _BATCH_TERMS):
+            batch = remaining[batch_start : batch_start + _BATCH_TERMS]
+            sources = [_scratch.block(n, len(block)) for n in range(len(batch))]
+            for term, source in zip(batch, sources, strict=True):
                 self._read(term, start, source)
-            factors = tuple(term.factor for term in terms_now)
-            if not first:
+            factors = tuple(term.factor for term in batch)
+            if not batch_start:
                 self._engine.combine((factors,), sources, [block])
                 continue
             for factor, source in zip(factors, sources, strict=True):
                 self._engine.add(factor, source, block)
 
     def next_block(self, start: int, nbytes: int, terms: Sequence[Term]) -> memoryview:
-        """Sum the next block into this thread's scratch memory, which its next call overwrites."""
-        self.fill_next(block := _scratch.block(_AT_ONCE, nbytes), start, terms)
+        """Return the sum's next block in scratch memory, which this thread's next call reuses."""
+        block = _scratch.block(_BATCH_TERMS, nbytes)  # the lower numbers are for the inputs
+        self.fill_next(block, start, terms)
         return block
 
-    def _read(self, term: Term, start: int, room: memoryview) -> None:
-        """The next bytes of a chunk, and zeros behind its end."""
-        count = min(term.chunk.nbytes - start, len(room))
-        self._before(count)
-        term.chunk.read_into(room[:count])
-        if count < len(room):
-            room[count:] = bytes(len(room) - count)
+    def _read(self, term: Term, start: int, buffer: memoryview) -> None:
+        """Fill ``buffer`` with a term's next bytes, and with zeros past the end of its chunk."""
+        count = min(term.chunk.nbytes - start, len(buffer))
+        self._before_read(count)
+        term.chunk.read_into(buffer[:count])
+        if count < len(buffer):
+            buffer[count:] = bytes(len(buffer) - count)
 
 
 class BundleChunk:
-    """A chunk of images that are in this process's memory."""
+    """A :class:`Chunk` that reads from a local :class:`Bundle`, from offset ``start`` on."""
 
     def __init__(self, bundle: Bundle, chunk: int, start: int = 0) -> None:
         self.nbytes = bundle.present(chunk)
         self._bundle = bundle
         self._chunk = chunk
-        self._at = start
+        self._offset = start
 
     def read_into(self, buffer: memoryview) -> None:
-        """See :class:`Chunk`."""
-        done = 0
-        for piece in self._bundle.pieces(self._chunk, self._at, self._at + len(buffer)):
-            copy_bytes(buffer[done : done + len(piece)], piece)
-            done += len(piece)
-        self._at += len(buffer)
+        """Copy the next bytes into ``buffer``. They may span several ranks' snapshots."""
+        copied = 0
+        for piece in self._bundle.pieces(self._chunk, self._offset, self._offset + len(buffer)):
+            copy_bytes(buffer[copied : copied + len(piece)], piece)
+            copied += len(piece)
+        self._offset += len(buffer)
 
 
 class RowChunk:
-    """A chunk of parity that is in this process's memory."""
+    """A :class:`Chunk` that reads from one local buffer, such as a row of parity."""
 
     def __init__(self, row: memoryview) -> None:
         self.nbytes = len(row)
         self._row = row
-        self._at = 0
+        self._offset = 0
 
     def read_into(self, buffer: memoryview) -> None:
-        """See :class:`Chunk`."""
-        stop = self._at + len(buffer)
+        """Copy the next bytes into ``buffer``. Raise StateError if too few are left."""
+        stop = self._offset + len(buffer)
         if stop > len(self._row):
             raise StateError(f"a chunk of parity has {len(self._row)} bytes, not {stop}")
-        buffer[:] = self._row[self._at : stop]
-        self._at = stop
+        buffer[:] = self._row[self._offset : stop]
+        self._offset = stop
 
 
 def rebuild(
@@ -190,26 +218,35 @@ def rebuild(
     open_part: Callable[[Part, int], Chunk],
     summer: Summer,
 ) -> None:
-    """Fill ``bundle``, which has room for all images of a lost node of the group.
+    """Decode all snapshots of a lost ``node`` into ``bundle``, in the calling thread.
 
-    ``there`` says which nodes have what they hold of a stripe, be it data or parity; ``open_part``
-    is asked for the first so many bytes of a part.  Raises as :func:`lost_parts` and the chunks do.
+    Only :meth:`Remains.rebuild` uses this. A job rebuilds with :class:`Reconstruction`, which lets
+    the survivors decode. Raises what :func:`lost_parts` and the chunks raise.
+
+    Args:
+        bundle: writable memory with the sizes of the lost snapshots.
+        there: given a stripe, returns the nodes whose part of it is usable.
+        open_part: given a part and a number of bytes, opens that many bytes of the part.
     """
-    block = page_buffer(BLOCK_BYTES)
+    scratch = page_buffer(BLOCK_BYTES)
     for chunk in range(record.group.data):
-        present = bundle.present(chunk)
-        if not present:
+        nbytes = bundle.present(chunk)
+        if not nbytes:
             break
-        parts = lost_parts(record, node, chunk, there(record.group.stripes_of(node)[chunk]))
-        terms = [Term(part.factor, open_part(part, present)) for part in parts if part.factor]
-        for start in range(0, present, BLOCK_BYTES):
-            stop = min(start + BLOCK_BYTES, present)
+
+        stripe = record.group.stripes_of(node)[chunk]
+        parts = lost_parts(record, node, chunk, there(stripe))
+        terms = [Term(part.factor, open_part(part, nbytes)) for part in parts if part.factor]
+        for start in range(0, nbytes, BLOCK_BYTES):
+            stop = min(start + BLOCK_BYTES, nbytes)
             pieces = list(bundle.pieces(chunk, start, stop))
             if len(pieces) == 1:
                 summer.fill_next(pieces[0], start, terms)
                 continue
-            summer.fill_next(block[: stop - start], start, terms)
-            done = 0
+
+            # The block spans several buffers, so it is decoded first and then distributed.
+            summer.fill_next(scratch[: stop - start], start, terms)
+            copied = 0
             for piece in pieces:
-                piece[:] = block[done : done + len(piece)]
-                done += len(piece)
+                piece[:] = scratch[copied : copied + len(piece)]
+                copied += len(piece)

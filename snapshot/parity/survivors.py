@@ -1,4 +1,9 @@
-"""What is left of a round of parity after a loss, and what comes of it, whoever hands it over."""
+"""Works out from the survivors' answers whether a lost node can be rebuilt, and from which parts.
+
+A node's *part* of a stripe is the one chunk that it holds of it, which is either data or parity. A
+part is *sound* if the node has it and has found no damage in it. In identifiers, a ``version`` is a
+snapshot's ID, and an ``image`` is one rank's snapshot.
+"""
 
 from __future__ import annotations
 
@@ -19,35 +24,47 @@ from ftrain.snapshot.protocol.placement import ParityGroup
 
 
 class HopelessError(StateError):
-    """Trying again is of no use."""
+    """The rebuild is impossible, so retrying is useless."""
 
 
 class Holder(Protocol):
-    """A node that is left, as it is asked for what it holds; raises FtrainError."""
+    """A survivor from which :meth:`Remains.rebuild` reads parts, such as a :class:`Source`.
+
+    Its methods raise an FtrainError if the survivor does not supply the part.
+    """
 
     def chunk(self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int) -> Chunk:
-        """The first bytes of a chunk of images."""
+        """Open the first ``nbytes`` of one of the survivor's data chunks."""
         ...
 
     def row(self, round_: RoundId, stripe: int, row: int, nbytes: int) -> Chunk:
-        """The first bytes of a chunk of parity."""
+        """Open the first ``nbytes`` of one of the survivor's parity chunks."""
         ...
 
 
 class Remains:
-    """What is sound of a round, of which a lost node's images are to be rebuilt.
+    """The sound parts of a round that remain after the loss of a node.
+
+    :class:`Reconstruction` creates one from each survey of the survivors. The constructor succeeds
+    only if enough parts remain to decode every chunk of the lost node.
 
     Args:
-        order: which round, which node.
-        version: what the round has to be of.
-        answers: what every node says that is left, by number.
-        unheard: why nothing was heard of some others, which may have more.
-        assumed: those of the others that count as having all their parts.
+        order: names the round and the lost node.
+        version: the snapshot that the round must have protected.
+        answers: the survivors' answers, by node.
+        unheard: an error message for each survivor that did not answer.
+        assumed: the nodes among those that count as having all their parts.
+
+    Attributes:
+        record: the parity record of one of the survivors.
+        images: the ranks, sizes and digests of the lost node's snapshots.
+        damage: descriptions of the damage that the survivors have reported.
 
     Raises:
-        PeerLostError: it is not enough, but those who are not heard may have it.
-        HopelessError: it is not enough.
-        CorruptionError: an answer makes no sense.
+        PeerLostError: no survivor has offered a record, or too few parts remain but some survivors
+            did not answer. Asking again may help.
+        HopelessError: too few parts remain although all have answered, or the records do not fit.
+        CorruptionError: a record can't be decoded.
     """
 
     def __init__(
@@ -58,38 +75,51 @@ class Remains:
         unheard: Sequence[str] = (),
         assumed: Collection[int] = (),
     ) -> None:
-        told = {node: answer.record for node, answer in answers.items() if answer.record}
-        records = {node: decode_record(record) for node, record in told.items()}
-        mine = {node: r for node, r in records.items() if order.lost in r.group.nodes}
-        if not mine:
+        encoded = {node: answer.record for node, answer in answers.items() if answer.record}
+        records = {node: decode_record(record) for node, record in encoded.items()}
+        # Nodes of other parity groups may have been asked too.
+        in_group = {
+            node: record for node, record in records.items() if order.lost in record.group.nodes
+        }
+        if not in_group:
             raise PeerLostError(
                 unheard[0] if unheard else f"nobody holds round {order.round.number} any more"
             )
-        record = next(iter(mine.values()))
+
+        record = next(iter(in_group.values()))
         if record.version != version:
             raise HopelessError(f"round {order.round.number} is of step {record.version.step}")
-        if any(_protected(other) != _protected(record) for other in mine.values()):
+        if any(_shared_fields(other) != _shared_fields(record) for other in in_group.values()):
             raise HopelessError("the records of its parity contradict each other")
+
         self._order = order
         self.record = record
-        self._answers = {node: answers[node] for node in mine}
+        self._answers = {node: answers[node] for node in in_group}
         self._assumed = [node for node in assumed if node in record.group.nodes]
         self.images = record.of(order.lost).images
         self.damage = tuple(text for answer in self._answers.values() for text in answer.damage)
-        self._check(unheard)
+        self._require_enough_parts(unheard)
 
     def there(self, stripe: int) -> Collection[int]:
-        """The nodes whose part of a stripe is sound."""
+        """Return the nodes whose part of ``stripe`` is usable.
+
+        The ``assumed`` nodes are included only if the sound parts alone are too few.
+        """
         group = self.record.group
-        sound = [n for n, answer in self._answers.items() if has_part(group, n, answer, stripe)]
+        sound = [
+            node for node, answer in self._answers.items() if has_part(group, node, answer, stripe)
+        ]
         return sound if len(sound) >= group.data else [*sound, *self._assumed]
 
-    def _check(self, unheard: Sequence[str]) -> None:
-        record, group = self.record, self.record.group
+    def _require_enough_parts(self, unheard: Sequence[str]) -> None:
+        """Raise unless each of the lost node's chunks can be decoded."""
+        record = self.record
+        group = record.group
         lost_bytes = record.of(self._order.lost).nbytes
         for chunk, stripe in enumerate(group.stripes_of(self._order.lost)):
             count = len(self.there(stripe))
-            if count >= group.data or chunk * record.chunk_bytes >= lost_bytes:
+            is_empty = chunk * record.chunk_bytes >= lost_bytes
+            if count >= group.data or is_empty:
                 continue
             if unheard:
                 raise PeerLostError(unheard[0])
@@ -105,35 +135,48 @@ class Remains:
         summer: Summer,
         require_current: Callable[[], None] = lambda: None,
     ) -> None:
-        """Fill the memory of each rank, which is as large as its image, in the calling thread.
+        """Fetch all inputs, and decode the lost snapshots here, in the calling thread.
 
-        This is for programs written against a release; ftrain uses :class:`Reconstruction`.
-        ``require_current`` raises when nothing may be written any more.  Raises CorruptionError if
-        it is not what the record says, and whatever the holders raise; then what is not as it was
-        is no image either.
+        Only code for earlier releases calls this. ftrain itself uses :class:`Reconstruction`.
+
+        Args:
+            room: for each lost rank, writable memory of the size of its snapshot.
+            holder_of: returns the survivor with a given node number.
+            summer: computes the sums.
+            require_current: raises once the memory may not be written any more.
+
+        Raises:
+            CorruptionError: a result does not match the record. The holders' errors pass through
+                too. After any error, only the snapshots that were verified have a header.
         """
+        # The headers are decoded into separate pages and copied in last, so that unfinished memory
+        # never looks like a snapshot. The keys keep each header directly before the rest of its
+        # rank.
         headers = {rank: page_buffer(PAGE_BYTES) for rank in room}
-        pieces: dict[int, memoryview] = {}  # of each rank the header's page, then the rest
+        pieces: dict[int, memoryview] = {}
         for rank, view in room.items():
-            view[:PAGE_BYTES] = bytes(PAGE_BYTES)  # what is unfinished must not seem to be an image
-            pieces[2 * rank], pieces[2 * rank + 1] = headers[rank], view[PAGE_BYTES:]
+            view[:PAGE_BYTES] = bytes(PAGE_BYTES)
+            pieces[2 * rank] = headers[rank]
+            pieces[2 * rank + 1] = view[PAGE_BYTES:]
         bundle = Bundle(pieces, self.record.chunk_bytes)
 
         def open_part(part: Part, nbytes: int) -> Chunk:
             return self._open(holder_of(part.node), part, nbytes)
 
         rebuild(self.record, self._order.lost, bundle, self.there, open_part, summer)
+
         for image in self.images:
             view = room[image.rank]
             require_current()
             view[:PAGE_BYTES] = headers[image.rank]
             try:
-                _require(view, image)
+                _verify_image(view, image)
             except CorruptionError:
                 view[:PAGE_BYTES] = bytes(PAGE_BYTES)
                 raise
 
     def _open(self, holder: Holder, part: Part, nbytes: int) -> Chunk:
+        """Open up to ``nbytes`` of a part. A data chunk ends where its node's snapshots end."""
         if part.row >= 0:
             return holder.row(self._order.round, part.stripe, part.row, nbytes)
         record = self.record
@@ -143,23 +186,23 @@ class Remains:
 
 
 def has_part(group: ParityGroup, node: int, answer: SoundAnswer, stripe: int) -> bool:
-    """Whether a node's answer lists its part of a stripe, be it data or parity."""
+    """Return whether a node's answer lists its part of ``stripe`` as sound."""
     if node in group.holders(stripe):
         return (stripe, group.holders(stripe).index(node)) in answer.rows
     return group.stripes_of(node).index(stripe) in answer.chunks
 
 
-def _protected(record: ParityRecord) -> object:
-    """What all nodes' records of one round agree on."""
+def _shared_fields(record: ParityRecord) -> object:
+    """Return the fields on which all records of one round and one parity group must agree."""
     return record.version, record.nodes, record.parity, record.chunk_bytes
 
 
-def _require(view: memoryview, image: ImageRow) -> None:
-    """CorruptionError unless ``view`` is the image that the record names."""
+def _verify_image(view: memoryview, image: ImageRow) -> None:
+    """Raise CorruptionError unless ``view`` holds exactly the snapshot that ``image`` describes."""
     where = f"rank {image.rank}'s rebuilt snapshot"
     try:
         reader = ImageReader(view, where=where)
-    except StateError as error:  # of another format, as it seems
+    except StateError as error:  # The header claims another format, which here means damage.
         raise CorruptionError(str(error)) from None
     if reader.digest != image.digest:
         raise CorruptionError(f"{where} is not the one that was lost")

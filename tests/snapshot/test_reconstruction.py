@@ -177,7 +177,7 @@ def test_a_final_save_without_a_way_around_the_cut_names_both_nodes(monkeypatch)
         assert not any(map(is_sealed, group.room.values()))
 
 
-def test_lanes_encode_the_same_parity_as_one_thread_and_the_scrub_finds_each_range(monkeypatch):
+def test_five_threads_encode_the_same_parity_as_one_and_the_scrub_finds_each_range(monkeypatch):
     for module in ("layout", "stripes", "encoder", "reuse", "damage"):
         monkeypatch.setattr(f"ftrain.snapshot.parity.{module}.BLOCK_BYTES", 1 << 15)
     monkeypatch.setattr("ftrain.snapshot.parity.damage._TASK_BYTES", 1 << 17)
